@@ -71,7 +71,11 @@ class _DescribedColumns(AnalysisColumns):
         return [_default_term(column, needs_all_values=self.needs_all_values(column.name)) for column in others]
 
     def label(self, name: str, choices: AnalysisChoices) -> Label:
-        return described_label(self._columns.require(name), choices.classes, is_regression=choices.is_regression)
+        column = self._columns.require(name)
+        label = described_label(column, choices.classes, is_regression=choices.is_regression)
+        if label.classes:
+            self.report += column.report_undescribed()
+        return label
 
     def duration(self, name: str, until: float | None) -> tuple[Column, float]:
         column = self._columns.require(name)
@@ -93,11 +97,15 @@ class _DescribedColumns(AnalysisColumns):
         pooled = self._columns.find(name)
         if not pooled.category.values:
             raise OperatorError(f"an analysis must list the values of {name}, which are not described; leave it out")
+        if not self.needs_all_values(name):
+            return pooled.category
+
+        self.report += pooled.report_undescribed()
         sites = pooled.incomplete_sites
         is_complete_somewhere = len(sites) < len(pooled.detailed)
         if is_complete_somewhere:
             sites = pooled.sites_with_more_values(len(pooled.category.values))
-        if sites and self.needs_all_values(name):
+        if sites:
             self.warnings.append(
                 f"not all values of {name} are described at {format_names(sites)}. A site with a value that the "
                 f"study does not list can't run it; leave the column out, or have such values mapped there."
@@ -144,7 +152,7 @@ class _DescribedColumns(AnalysisColumns):
 
     def draft(self, text: str) -> Draft:
         note = comment(f"Drafted from the sites' descriptions, so not checked for {_UNCHECKED}.")
-        return Draft(text=note + text, report=self.report, warnings=[*dict.fromkeys(self.warnings)])
+        return Draft(text=note + text, report=[*dict.fromkeys(self.report)], warnings=[*dict.fromkeys(self.warnings)])
 
 
 def _default_term(column: PooledColumn, *, needs_all_values: bool) -> Column:

@@ -84,8 +84,13 @@ class PooledColumn:
         merged = merge_varying([replace(unlisted, values=values) for values in values_by_site.values()])
         return replace(merged, distinct=len(merged.values), values_by_site=values_by_site)
 
+    def report_undescribed(self) -> Iterator[tuple[str, str]]:
+        """Yield a line of the summary if sites have rare values. Only they can tell whether the study lists these."""
+        if sites := [site for site in self.incomplete_sites if self.detailed[site].values]:
+            yield "undescribed", f"rare values of {self.name} at {format_names(sites)} (checked at approval)"
+
     def sites_with_more_values(self, count: int) -> list[str]:
-        """Return the sites whose unlisted values are not explained by a rare one among the ``count`` known values."""
+        """Return the sites that have more than ``count`` values, or describe none."""
         return [site for site in self.incomplete_sites if not 0 < len(self.detailed[site].values) < count]
 
     def as_kind(self, kind: Kind) -> Column:

@@ -82,6 +82,8 @@ class DescribedTableJob(DraftJob, frozen=True):
         )
         note = comment(f"Drafted from the sites' descriptions, so not checked for {_UNCHECKED}.")
         report = [*self.sites.report(), *plan.report(self.target)]
+        if label.classes:
+            report += pooled.find(label.name).report_undescribed()
         warnings = [
             *self._warnings(label),
             *plan.warnings(self.target),

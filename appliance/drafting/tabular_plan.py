@@ -134,6 +134,8 @@ class TabularPlan:
 
     def report(self, target: Target) -> Iterator[tuple[str, str]]:
         yield from _report(self.label, self.columns)
+        if self.is_described:
+            yield "leakage", "not checked; --exclude any column known only after the outcome"
         yield from self.cohort.report()
         yield "split", self.split.description
         yield "model", _describe_model(self, target)

@@ -438,3 +438,20 @@ def test_copy_explains_its_cohort_and_its_changed_roles(cluster):
     assert "task.options.where" in cluster.output
     cluster.draft("--validation-only node2", source="--from s.toml")
     assert "node3" in cluster.warnings
+
+
+@pytest.mark.parametrize(("options", "name"), [(MODEL, "died"), (REGRESSION, "died"), (REGRESSION, "sex")])
+def test_summary_names_the_site_with_undescribed_values(cluster, options, name):
+    cluster.draft(options)
+    assert "undescribed" not in cluster.output
+
+    kind, value = {"died": ("number", "0"), "sex": ("category", "M")}[name]
+    cluster.describe("node3", name, type=kind, values=(value,), has_other_values=True)
+    cluster.draft(options)
+    assert cluster.output.count(f"{name} at node3") == 1
+    assert not cluster.warnings
+
+
+def test_summary_says_how_to_avoid_leakage(cluster):
+    cluster.draft(MODEL)
+    assert "--exclude" in cluster.output
