@@ -5,6 +5,7 @@ A separate process has the node's libraries, so a notebook needs neither PyTorch
 
 import importlib.util
 import logging
+import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,8 @@ from appliance.config.config import DEFAULT_PATH
 from appliance.system.installation import PACKAGED_COMMAND, is_packaged_code
 
 _ERROR_PREFIX = "\nError: "
+_WRITTEN_FILES = re.compile(r"^wrote\b.*(\n  .*)*", re.MULTILINE)
+"""``study result --out`` reports success on standard error, because standard output holds the result."""
 
 log = logging.getLogger(__name__)
 
@@ -83,5 +86,8 @@ def _format_option(name: str, value: object) -> list[str]:
 
 
 def _log_notes(text: str) -> None:
+    if written := _WRITTEN_FILES.search(text):
+        log.info("%s", written.group())
+        text = text.replace(written.group(), "")
     if text.strip():
         log.warning("%s", text.strip())
