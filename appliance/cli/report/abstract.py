@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
+from appliance.cli.shared.summary_output import format_training_rows
 from appliance.sdk.views.methods import Fact, Methods
 from appliance.sdk.views.studies import StudyDetails
 
@@ -25,10 +26,12 @@ def abstract_facts(details: StudyDetails, methods: Methods) -> Iterator[Fact]:
     selection = [cohort[label] for label in ("Rows", "Persons") if label in cohort]
     yield "Cohort", "; ".join([f"dataset {details.study.task.data}", *selection])
     if rows := _count_training_rows(details):
-        yield "Training rows", f"{rows:,}"
+        yield "Training rows", format_training_rows(rows, details.study.privacy)
 
     split = dict(methods.split)
     yield "Validation", split.get("Evaluated rows") or split["Validation set"]
+    if groups := split.get("Groups"):
+        yield "Groups", groups
     if sites := split.get("Validation-only sites"):
         yield "Validation only", sites
 

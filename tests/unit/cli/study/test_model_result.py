@@ -13,6 +13,7 @@ from appliance.cli.main import main
 from appliance.cli.report.html_file import render_report
 from appliance.cli.shared.summary_output import print_summary
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from p2pfl_node import Node
 from tests.end_to_end.browser import study_scenes
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS
@@ -160,3 +161,31 @@ def test_report_links_every_module_and_nothing_ends_its_script_early():
     snapshot, script = re.findall("<script[^>]*>(.*?)</script>", page, re.DOTALL)
     assert json.loads(snapshot) == {"text": text}
     assert not re.search("^(import|export) |<!--|<script", script, re.MULTILINE)
+
+
+@pytest.mark.parametrize("epsilon", [None, 3.0])
+async def test_first_page_marks_noisy_rows_and_names_the_group(command, node, tmp_path, epsilon):
+    found = next(each for each in node.details if each.study.name == "mortality")
+    privacy = replace(found.study.privacy, epsilon=epsilon)
+    node.details = [replace(found, study=replace(found.study, privacy=privacy))]
+    await command("mortality", "--out", tmp_path)
+
+    report = (tmp_path / "report.html").read_text()
+    snapshot = json.loads(re.findall("<script[^>]*>(.*?)</script>", report, re.DOTALL)[0])
+    facts = dict(snapshot["abstract"])
+    assert "patient" in facts["Groups"]
+
+    _, _, weights = (await command("mortality")).stdout.partition("Training rows")
+    for text in (facts["Training rows"], weights):
+        assert ("noise" in text) == (epsilon is not None)
+
+
+async def test_python_report_warns_only_of_a_problem(file, node, tmp_path, caplog):
+    study_scenes.withhold_total(node, "mortality")
+    (tmp_path / "classes.csv").touch()
+    async with served(node, file.parent / "state"):
+        await asyncio.to_thread(Node(file).report, "mortality", tmp_path)
+
+    [warning] = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert "classes.csv" in warning
+    assert not re.search("report.html|JSON", warning)
