@@ -87,6 +87,8 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     if variants:
         approved += f" and {_describe_variants(details, config.node, variants)}"
     click.echo(wrap(escape_invisible(f"Approved {approved}. {_describe_next(details.view)}")))
+    if variants and details.study.privacy.epsilon is None:
+        click.echo("Variants are approved only while this site's data is unchanged.")
 
     if details.view.state != "finished":
         _print_readiness(api, name)
@@ -98,6 +100,8 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
 def _describe_next(view: StudyView) -> str:
     if view.undecided:
         return f"It waits for {format_names(view.undecided)}."
+    if view.phrase == "next":
+        return "It is the next study to run."
     return f"It {view.text.removesuffix('.')}."
 
 

@@ -432,3 +432,14 @@ async def test_long_description_and_columns_leave_the_decision_on_the_first_scre
     assert max(map(len, screen)) <= 80
     assert all(fact in " ".join(screen) for fact in ("trusted_sites", "died", "main risk", "your data"))
     assert "gene299" in review
+
+
+@pytest.mark.parametrize(("epsilon", "options"), [(None, ["--variants=2"]), (1.0, ["--variants=2"]), (None, [])])
+async def test_approval_says_what_follows_and_what_variants_need(site, monkeypatch, epsilon, options):
+    monkeypatch.setattr("appliance.sdk.approval.approve", lambda *_, **__: "")
+    queued = details(Study("loans", privacy=Privacy("sum", epsilon=epsilon)))
+    site.node.details = [replace(queued, view=replace(queued.view, state="waiting", text="is next", phrase="next"))]
+
+    printed = (await site.study("approve", "loans", *options)).stdout
+    assert "to run" in printed
+    assert ("unchanged" in printed) == (bool(options) and epsilon is None)
