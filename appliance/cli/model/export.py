@@ -21,6 +21,7 @@ from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.config.config import load
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
@@ -128,7 +129,8 @@ def export(
         converted = _convert_without_task(conversion, description, complete=complete, adapter_config=adapter_config)
 
     size = _write_files(output, conversion, converted)
-    click.echo(f"{output.path}: {description}, {form}, {size} bytes; {output.metadata_file}: metadata")
+    click.echo(f"{output.path}: {description}")
+    click.echo(wrap(f"{form}, {size} bytes; {output.metadata_file}: metadata", "  "))
     _print_notes(converted.notes)
     if not can_read_trainer_dir(config):
         _print_notes([_GLOBAL_MODEL_NOTE])

@@ -398,3 +398,11 @@ async def test_rollback_fails_when_not_committed(folder: Path, fake: FakeNode, m
     result = await _invoke(folder, fake, "rollback", 1)
     assert result.exit_code == 1
     assert "the rollback to version 1 was not committed" in result.stderr
+
+
+async def test_export_fits_the_terminal(
+    folder: Path, fake: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    result = await _invoke(folder, fake, "export", 1, "--out", "mortality.safetensors")
+    assert max(map(len, result.stdout.splitlines())) <= 80
