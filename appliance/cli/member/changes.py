@@ -85,7 +85,7 @@ def _timeout_s(timeout: float | None, *, wait: bool, take_back: bool) -> float:
     type=PORT,
     default=7001,
     show_default=True,
-    help="The TCP port for consensus. Only the raftos engine uses it.",
+    help="The UDP port for consensus. Only the raftos engine uses it.",
 )
 @fingerprint_option
 @click.option("--replace", is_flag=True, help="Replace the trust anchor of the existing member that FILE names.")
