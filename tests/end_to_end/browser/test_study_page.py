@@ -186,6 +186,18 @@ async def test_study_page_explains_what_protocol_1_lacks(browser: Browser) -> No
         assert await view.page.locator("#timing rect").count() == 3
 
 
+@pytest.mark.parametrize(("epsilon", "is_marked"), [(None, False), (1.5, True)])
+async def test_training_rows_are_marked_only_if_they_have_noise(browser, epsilon, is_marked):
+    node = StudiesNode()
+    entries = history(3, scenes.classification_metrics)
+    results = study_scenes.site_results(scenes.NODES[:3])
+    node.put(LOANS, entries, epsilon=epsilon, site_results=results, site_results_version=3)
+
+    async with open_node(browser, node, "/study/loans") as view:
+        heading = await view.page.get_by_role("button", name="Training rows").inner_text()
+        assert ("noise" in heading) is is_marked
+
+
 async def test_study_page_warns_of_an_outlying_site_and_sorts_by_a_column(browser: Browser) -> None:
     async with open_console(browser, scenes.SCENES["site-results"]()) as view:
         await view.open("/study/digits")

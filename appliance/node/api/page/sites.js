@@ -73,7 +73,7 @@ function siteEntries(study, summary) {
 }
 
 /** Return the columns that have a value at any site. `value` sorts a column, and `cell` is shown if there is one. */
-function siteColumns(summary, entries) {
+function siteColumns(study, summary, entries) {
   const metricColumns = summary.main_metrics.slice(0, MAX_SITE_METRICS).map((metric) => ({
     heading: summary.metrics[metric],
     value: ({ result }) => result?.estimates[metric]?.value,
@@ -85,11 +85,12 @@ function siteColumns(summary, entries) {
     cell: ({ training }) => format(training[field]),
   });
 
+  const rowsHeading = study.epsilon === null ? "Training rows" : "Training rows (with noise)";
   const columns = [
     ...metricColumns,
     { heading: "Evaluated rows", value: ({ result }) => result?.rows, cell: ({ result }) => result.rows_text },
     { heading: "Events", value: ({ result }) => result?.events, cell: ({ result }) => eventsText(result) },
-    trainingColumn("Training rows", "samples", count),
+    trainingColumn(rowsHeading, "samples", count),
     trainingColumn("Weight", "share", percent),
     trainingColumn("Update norm", "norm", (norm) => number(norm, { digits: 2 })),
   ];
@@ -120,7 +121,7 @@ export function siteCard(study, summary, details) {
   const entries = siteEntries(study, summary);
   if (entries.length === 0) return details && card(header, note(noSiteResultsReason(details.study)));
 
-  const columns = siteColumns(summary, entries);
+  const columns = siteColumns(study, summary, entries);
   const headings = ["Site", ...columns.map((column) => column.heading)];
   const rows = entries.map((entry) => siteRow(study, entry, columns));
 
