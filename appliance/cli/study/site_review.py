@@ -88,16 +88,19 @@ def review_site(
 def _describe_fit(missing: list[str], faults: list[str], found: Readiness) -> str:
     if missing == [_NOT_INCLUDED]:
         return "is not used"
+
+    facts = [text for table in found.usage for text in table.describe()]
     if problems := [text for text in [*missing, *faults] if not text.startswith("unknown:")]:
-        return f"needs attention: {'; '.join(problems)}"
+        verdict = f"needs attention: {'; '.join(problems)}"
+        if not facts:
+            return verdict
+        return " ".join([f"{verdict.removesuffix('.')}.", *facts])
 
     verdict = "; ".join(missing) or "can be used"
     if found.has_column_warnings:
         verdict += "; see the warnings about its columns below"
-    if not found.usage:
+    if not facts:
         return verdict
-
-    facts = [text for table in found.usage for text in table.describe()]
     return " ".join([f"{verdict}.", *facts, "This review can't detect wrong units or swapped codes."])
 
 

@@ -3,16 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.cli.study.site_review import _describe_fit
 from appliance.node.status.data_warnings import share_warning
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.readiness import trainer_dry_run
 from appliance.readiness.remaining_budget import find_budget_shortage
-from appliance.readiness.review_job import ReviewJob
+from appliance.readiness.review_job import Readiness, ReviewJob
 from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder
-from appliance.tables.table_usage import ColumnGaps
+from appliance.tables.table_usage import ColumnGaps, TableUsage
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from tests.unit.cli.study.test_review import BUILT_IN, Site, with_code
 
@@ -189,3 +190,10 @@ async def test_summary_has_the_finding_of_the_status_for_its_study(site, name, i
 
     summary, _, _ = (await site.study("show", "loans")).stdout.partition("What leaves")
     assert ("landline" in summary) is is_shown
+
+
+@pytest.mark.parametrize("problems", [[], ["ward has other codes"]])
+def test_problem_does_not_hide_absent_columns_or_unlabelled_rows(problems):
+    usage = TableUsage(source="visits.csv", rows=200, selected=163, unlabelled=37, absent=["weight"])
+    fit = _describe_fit(problems, [], Readiness(problems=problems, columns=[], usage=[usage]))
+    assert all(fact in fit for fact in (*problems, "weight", "37"))
