@@ -37,11 +37,16 @@ def build_review(
     if local is None:
         local = public_findings(details)
 
-    summary = summarize(details, studies, site, local)
+    repetition = ""
+    if details.study.kind.has_model:
+        comparable = [other.study for other in studies if may_sum_other_sites(details, other)]
+        repetition = repetition_warning(details.study, comparable)
+
+    summary = summarize(details, site, local, may_repeat=bool(repetition))
     sections = [
         _section("overview", "Study", _overview(details, summary, local)),
         _section("shared", "What leaves this site", _shared(details, site)),
-        _section("risks", "Risks", _risks(details, studies, site, local)),
+        _section("risks", "Risks", _risks(details, studies, site, local, repetition)),
         _section("work", "What the study does", _work(details.study, local)),
         _section("readiness", "Whether this site can run it", local.readiness),
         _section("sites", "Decisions and participation", site_topics(details, studies)),
@@ -97,7 +102,9 @@ def _shared(details: StudyDetails, site: NodeName) -> Iterator[Topic]:
     yield Topic("if it fails", list(describe_failure(details.study)))
 
 
-def _risks(details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings) -> Iterator[Topic]:
+def _risks(
+    details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings, repetition: str
+) -> Iterator[Topic]:
     study = details.study
     yield Topic("from its code", list(code_risks(study)))
     yield from local.risks
@@ -107,8 +114,7 @@ def _risks(details: StudyDetails, studies: list[StudyDetails], site: NodeName, l
         yield Topic("few samples", list(validation_minimum_risks(study)))
         yield Topic("to privacy", list(privacy_risks(study, site)))
         yield from cohort_risks(study, others)
-        comparable = [other.study for other in studies if may_sum_other_sites(details, other)]
-        yield Topic("same start", [repetition_warning(study, comparable)])
+        yield Topic("same start", [repetition])
         yield Topic("to the result", list(result_risks(study)))
     else:
         yield from analysis_risks(details, studies)

@@ -152,11 +152,12 @@ def result_risks(study: Study) -> Iterator[str]:
 
 def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
     """Return whether the sums of two studies may cover different sites."""
+    if first.study.privacy.sites != second.study.privacy.sites:
+        return True
+
     has_variant = bool(first.view.variant_sites or second.view.variant_sites)  # it needs all of its training sites
     need_all_sites = _needs_all_named_sites(first.study) and _needs_all_named_sites(second.study)
     if not has_variant and not need_all_sites:
-        return True
-    if first.study.privacy.sites != second.study.privacy.sites:
         return True
     if first.study.validation_sites != second.study.validation_sites:
         return True
@@ -166,8 +167,10 @@ def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
 
 
 def _needs_all_named_sites(study: Study) -> bool:
-    sites = study.training_sites(study.privacy.sites or ())
-    return bool(sites) and study.updates_needed(len(sites)) >= len(sites)
+    if not study.privacy.sites:
+        return False
+    sites = study.training_sites(study.privacy.sites)
+    return study.updates_needed(len(sites)) >= len(sites)
 
 
 def repetition_warning(study: Study, studies: Iterable[Study]) -> str:

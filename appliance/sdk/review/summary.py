@@ -9,7 +9,6 @@ from appliance.protocol.guarantee import format_epsilon, with_note
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
-from appliance.sdk.review.risks import may_sum_other_sites, repetition_warning
 from appliance.sdk.review.shared_data import column_statistics, sends_update
 from appliance.sdk.review.sites import describe_sites
 from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
@@ -29,14 +28,13 @@ _MAX_CHARS = {
 _CONTINUED = " ... (more below)"
 
 
-def summarize(details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings) -> list[Topic]:
+def summarize(details: StudyDetails, site: NodeName, local: LocalFindings, *, may_repeat: bool) -> list[Topic]:
     """Return the summary at full length. What is unusual precedes all text of the study's author."""
     study = details.study
     inputs = find_inputs(details, local)
-    comparable = [other.study for other in studies if may_sum_other_sites(details, other)]
 
     unusual = [*unusual_settings(study, inputs), *local.unusual]
-    if study.kind.has_model and repetition_warning(study, comparable):
+    if may_repeat:
         unusual.append(
             "It may repeat another study's training. If their sites differ, that can reveal a site's update."
         )
