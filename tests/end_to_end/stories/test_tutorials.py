@@ -99,7 +99,7 @@ def test_first_project_leads_quietly_from_founding_into_the_second_year(tmp_path
     page = "tutorials/first-project.md"
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     script = "".join(_blocks(page)).replace("p2pfl-node member join", "echo y | p2pfl-node member join")
-    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 100/last = 6/' \2\n\1", script)
+    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 100/last = 9/' \2\n\1", script)
     printed = _run_script(script + "wait", tmp_path, within_s=470)
 
     assert _warnings(printed) == []
