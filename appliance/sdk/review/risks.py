@@ -152,7 +152,8 @@ def result_risks(study: Study) -> Iterator[str]:
 
 def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
     """Return whether the sums of two studies may cover different sites."""
-    if first.study.privacy.sites != second.study.privacy.sites:
+    named = first.study.privacy.sites
+    if not named or named != second.study.privacy.sites:
         return True
 
     has_variant = bool(first.view.variant_sites or second.view.variant_sites)  # it needs all of its training sites
@@ -167,9 +168,7 @@ def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
 
 
 def _needs_all_named_sites(study: Study) -> bool:
-    if not study.privacy.sites:
-        return False
-    sites = study.training_sites(study.privacy.sites)
+    sites = study.training_sites(study.privacy.sites or ())
     return study.updates_needed(len(sites)) >= len(sites)
 
 
