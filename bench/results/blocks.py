@@ -104,7 +104,7 @@ BLOCKS: Mapping[str, str] = {
 secure aggregation | {links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
 | Median time to elect a new leader after a crash, over loopback | **{failover[leader_s]:.2f} s** | \
 20 s in [the paper](#paper-and-license) |
-| Time from a leader's crash to the next model, with the settings of `init` | \
+| Time from a leader's crash to the next model, in the small trial study of `init`, over loopback | \
 **{trial_failover[current model_s]:.1f} s** | none in Flower until its server is restarted |
 """,
     "trees": _table(
