@@ -10,6 +10,7 @@ from appliance.config.reload import data_digest
 from appliance.consent.privacy_limit import config_for_study, describe_exemption, find_budget
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.trainer_directory import can_read_trainer_dir
+from appliance.node.status.data_warnings import mentions_study
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.readiness.request import StudyStart
@@ -111,9 +112,9 @@ def _find_data_faults(details: StudyDetails, config: Config) -> list[str]:
     except OperatorError:
         return []
 
-    subject = f"in the study {details.view.name},"  # one fault has the findings of all studies, as text
     faults = zip(status.fault_areas, status.faults, strict=True)
-    return [text.removeprefix("data: ") for area, text in faults if area == "data" and subject in text]
+    texts = [text.removeprefix("data: ") for area, text in faults if area == "data"]
+    return [text for text in texts if mentions_study(text, details.view.name)]
 
 
 def review_budget(details: StudyDetails, file: Path, config: Config) -> str:

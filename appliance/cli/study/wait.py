@@ -2,7 +2,6 @@
 
 import contextlib
 import math
-import re
 import textwrap
 import threading
 import time
@@ -23,6 +22,7 @@ from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.config.config import load
+from appliance.node.status.data_warnings import mentions_study
 from appliance.node.status.formatting import (
     APPROVAL_GRACE_S,
     describe_absent_sites,
@@ -421,13 +421,9 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
 
 
 def _data_notices(status: Status, name: StudyName) -> Iterator[tuple[object, list[str]]]:
-    """Yield the warning about this site's data, if this study has found something.
-
-    The node combines the findings of all studies, including finished ones, in one problem. Only its text names them.
-    """
-    mention = re.compile(rf"\b[Tt]he study {re.escape(name)}[, ]")
+    """Yield the warning about this site's data, if this study has found something."""
     for problem in status.problems:
-        if problem.kind == SUSPECT_DATA.kind and mention.search(problem.what):
+        if problem.kind == SUSPECT_DATA.kind and mentions_study(problem.what, name):
             yield problem.key, _describe_problem(problem)
 
 

@@ -1,5 +1,6 @@
 """The warnings about this site's data, with the study's names of columns and classes."""
 
+import re
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
@@ -21,6 +22,11 @@ MAX_NAMES = 3
 class DataWarning(NamedTuple):
     finding: str
     advice: str
+
+
+def mentions_study(text: str, name: str) -> bool:
+    """Return whether a warning has a finding of this study. The status has the findings of all studies as one text."""
+    return re.search(rf"\b[Tt]he study {re.escape(name)}[, ]", text) is not None
 
 
 class _Column(NamedTuple):

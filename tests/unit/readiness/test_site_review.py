@@ -192,6 +192,15 @@ async def test_summary_has_the_finding_of_the_status_for_its_study(site, name, i
     assert ("landline" in summary) is is_shown
 
 
+async def test_summary_names_a_column_that_its_study_cannot_standardize(site):
+    site.propose(BUILT_IN)
+    fault = "data: the study loans can't standardize creatinine"
+    site.node.state = replace(site.node.state, faults=[fault], fault_areas=["data"])
+
+    summary, _, _ = (await site.study("show", "loans")).stdout.partition("What leaves")
+    assert "creatinine" in summary
+
+
 @pytest.mark.parametrize("problems", [[], ["ward has other codes"]])
 def test_problem_does_not_hide_absent_columns_or_unlabelled_rows(problems):
     usage = TableUsage(source="visits.csv", rows=200, selected=163, unlabelled=37, absent=["weight"])
