@@ -195,6 +195,7 @@ class Cluster:
         if self._trainer is not None:
             self._trainer.terminate()
             self._trainer.wait()
+            self._trainer = None
         for node in self.nodes.values():
             node.signal(signal.SIGCONT)
             node.kill()

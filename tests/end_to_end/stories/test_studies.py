@@ -12,6 +12,7 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.settings import ExchangeName, Rounds, StudiesSettings, Training
 from appliance.protocol.study import Study
+from appliance.sdk.approval import approve_and_start
 from appliance.sdk.views.studies import StudyView
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
@@ -53,18 +54,15 @@ def _trains(study: StudyView) -> bool:
 @pytest.mark.alone
 def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: MakeCluster) -> None:
     settings = msgspec.structs.replace(plan(5, rounds=ROUNDS), training=Training(epochs=EPOCHS))
-    first = settings.study  # which begins by itself
+    first = settings.study
     others = (
         msgspec.structs.replace(first, name=f"study-{number}", training=Training(epochs=EPOCHS, seed=number))
         for number in range(1, STUDIES)
     )
     cluster, queue = make_cluster(settings), [first, *others]
-    cluster.start()
+    _start_with_queue(cluster, queue)
     leader, watch = cluster.wait_leader(), StudyWatcher(cluster)
-    cluster.wait_initial_model(within_s=60)
     began = time.monotonic()
-    for study in queue[1:]:
-        leader.api.start_study(study, None)
     for number, study in enumerate(queue):
         until(lambda name=study.name: name in watch.poll().began, f"{study.name} trains", within_s=60)  # type: ignore[misc]
         pass_time(KILL_DELAY_STEP_S * (number % 4))
@@ -79,6 +77,22 @@ def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: Make
     )
     _check_lineages(cluster, queue)
     _check_pauses(watch, queue)
+
+
+def _start_with_queue(cluster: Cluster, queue: Sequence[Study]) -> None:
+    """Withhold the approvals until all studies are queued, or the first ones could finish before any leader dies."""
+    original = {name: node.config.studies for name, node in cluster.nodes.items()}
+    for node in cluster.nodes.values():
+        node.reconfigure(studies=StudiesSettings(accept="ask"))
+    cluster.start()
+    leader = cluster.wait_leader()
+    for study in queue:
+        approve_and_start(leader.config_path, study, None)
+
+    cluster.close()
+    for name, node in cluster.nodes.items():
+        node.reconfigure(studies=original[name])
+    cluster.start()
 
 
 def _all_studies_finished(node: NodeProcess) -> bool:
