@@ -11,7 +11,7 @@
 # make test-wheels   checks that make demo and make test need no compiler on any supported Python and processor
 # make test-install   checks that pip, without constraints.txt, keeps an installed PyTorch or downloads one
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
-# make test-system   the packages in five guests with systemd, dnf and firewalld; as root, up to an hour
+# make test-system   the packages in five guests with systemd, dnf and firewalld; as root, about an hour
 # make test-selinux   the packages in an emulated guest with SELinux enforcing; as root, about an hour
 # make test-release   every test that .ci/run leaves out, except the long searches; as root, for hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
