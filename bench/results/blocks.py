@@ -80,7 +80,7 @@ LINK_PEERS = {
 QUANTIZED = {"paper": "the paper's network", "resnet": "pretrained ResNet-18", "lora": "LoRA on a pretrained MiniLM"}
 WIDTHS = ("float32", "int8")
 COSTS = {"100": "100 MB, 5 nodes", "100-int8": "the same with 8 bits", "750": "750 MB, 3 nodes, `keep = 2`"}
-VIRTUAL_ROUNDS = {"trees": "trees, 30 columns, 5 sites", "20": "400 kB, 20 sites", "40": "400 kB, 40 sites"}
+VIRTUAL_ROUNDS = {"trees": "trees of depth 6, 30 columns, 5 sites", "20": "400 kB, 20 sites", "40": "400 kB, 40 sites"}
 TREE_STUDIES = {
     "p2pfl-node": "p2pfl-node, secure aggregation",
     "flower": f"Flower {flower.VERSION}, XGBoost bagging",
@@ -126,11 +126,11 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         (
             (title, f"{{reading[current {key}]:{form}}}", f"{{reading[baseline {key}]:{form}}}")
             for title, key, form in (
-                ("first load of a million rows, to PyArrow's read", "load", ".1f"),
+                ("first load of a million rows, relative to PyArrow's read", "load", ".1f"),
                 ("the same after a restart", "second_load", ".1f"),
-                ("load of 100,000 rows in German notation, to plain CSV", "german", ".1f"),
-                ("`data publish` of 100,000 rows, to PyArrow's read", "publish", ".1f"),
-                ("`study new` on 100,000 rows, to PyArrow's read", "new", ".1f"),
+                ("load of 100,000 rows in German notation, relative to plain CSV", "german", ".1f"),
+                ("`data publish` of 100,000 rows, relative to PyArrow's read", "publish", ".1f"),
+                ("`study new` on 100,000 rows, relative to PyArrow's read", "new", ".1f"),
                 ("memory after loading a million rows, GB", "gb", ".2f"),
                 ("its peak, GB", "peak_gb", ".2f"),
             )
