@@ -14,6 +14,8 @@ from bench.synthetic_cluster import temporary_programs
 
 _SITES = 3
 _SMALL_ROWS = 5000
+_LAST_ROUND = 11
+"""By this round, trees of every depth are growing, and the first ones are complete."""
 _TIMEOUT_S = 3600
 _POLL_INTERVAL_S = 1.0
 
@@ -32,7 +34,10 @@ def measure(rows: int) -> dict[str, float]:
         programs.kill("node0")
         programs.start("node0", *Release().command, "run", config)
         peak_gb = max(peak_gb, _await_round(cluster, 5))
-        return {"start_s": restarted_at - started_at, "restart_s": time.monotonic() - restarted_at, "peak_gb": peak_gb}
+        restart_s = time.monotonic() - restarted_at
+
+        peak_gb = max(peak_gb, _await_round(cluster, _LAST_ROUND))
+        return {"start_s": restarted_at - started_at, "restart_s": restart_s, "peak_gb": peak_gb}
 
 
 def _create_cluster(programs: Programs, rows: int) -> RealCluster:

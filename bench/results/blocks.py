@@ -100,7 +100,8 @@ BLOCKS: Mapping[str, str] = {
 |---|---|---|
 | Loss of boosted trees above LightGBM on the pooled rows, mean of our nine development tables | \
 **{trees[nine global]:.1f} %** | {trees[nine alone]:.1f} % if each site trains alone |
-| Time to exchange a 10 MB model among five sites at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s** with \
+| Time to exchange a 10 MB model among five sites at 50 Mbit/s, measured with 0.5 | \
+**{links[base p2pfl-node round_s]:.1f} s** with \
 secure aggregation | {links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
 | Median time to elect a new leader after a crash, over loopback | **{failover[leader_s]:.2f} s** | \
 20 s in [the paper](#paper-and-license) |
@@ -143,7 +144,7 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for title, key, form in (
                 ("from `study start` to round 3, s", "start_s", ".0f"),
                 ("from its restart to round 5, s", "restart_s", ".0f"),
-                ("peak memory of the largest process, GB", "peak_gb", ".1f"),
+                ("peak memory of the largest process up to round 11, GB", "peak_gb", ".1f"),
             )
         ),
     ),
