@@ -138,8 +138,6 @@ def _run(options: argparse.Namespace) -> bool:
     for name, case in (SUITE if options.suite else {"custom": custom}).items():
         output[name] = asdict(case)
         for key, release in releases.items():
-            if key == "baseline" and case.compression != "float32":
-                continue
             logs = options.logs and options.logs / name / key
             cost = measure(case, release, options, logs)
             print(f"{name}, {key}: {cost.failure or f'{cost.round_s} s per round'}", file=sys.stderr, flush=True)
