@@ -18,7 +18,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 pytest_plugins = ["tests.prerequisites"]
 
-SLOW = [Path(__file__).parent / name for name in ("end_to_end", "security", "simulated/raft", "simulated/virtual")]
+SLOW = [
+    Path(__file__).parent / name
+    for name in ("end_to_end", "security", "simulated/raft", "simulated/virtual", "unit/bench")
+]
 """Tests in these directories are ``slow``, unless they are marked ``quick``."""
 
 

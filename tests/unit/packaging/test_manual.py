@@ -15,6 +15,8 @@ _p2pfl_node
 echo "${COMPREPLY[*]}"
 """
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def generated(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
@@ -25,7 +27,6 @@ def generated(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
     return (folder / "manual").read_text(), folder / "completion"
 
 
-@pytest.mark.slow
 def test_the_manual_has_commands_with_their_arguments_and_options(generated: tuple[str, Path]) -> None:
     manual, _ = generated
     assert '.SS "study start FILE"' in manual

@@ -15,6 +15,8 @@ FAKE_TOOLS = {
     "createrepo_c": 'mkdir "${!#}/repodata"; touch "${!#}/repodata/repomd.xml"',
 }
 
+pytestmark = pytest.mark.slow
+
 
 def make_repo(folder):
     for name, body in FAKE_TOOLS.items():

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-CI_TARGETS = re.findall(r"^ *step (test\S*)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+CI_TARGETS = re.findall(r"^ *step (test\S*)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
 REPEATING_TARGETS = {"test-lowest", "test-newest"}
 """These lack PyTorch, so a test that only they select may never run."""
 SYSTEM_COMMANDS = {

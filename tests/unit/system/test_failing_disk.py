@@ -23,6 +23,8 @@ LARGE = bytes(range(256)) * 400
 """Larger than a block, so that writing it allocates new blocks."""
 STUDY = Study("digits")
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[FailingDisk]:
@@ -78,7 +80,6 @@ def test_discarded_update_and_deleted_models_stay_deleted(disk: FailingDisk) -> 
         assert list((rebooted / "models").iterdir()) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "read"),
     [

@@ -38,6 +38,7 @@ def append(file, text):
     return file
 
 
+@pytest.mark.slow
 async def test_sites_test_each_other_before_first_start(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(peer_check, "RETRY_INTERVAL_S", 0.05)
     files = make_sites(tmp_path, bank="127.0.0.1", clinic="127.0.0.1", lab="lab.invalid")

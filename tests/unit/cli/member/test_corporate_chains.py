@@ -1,5 +1,6 @@
-"""``member create`` with the chains and subjects of corporate CAs. Needs the openssl command."""
+"""``member create`` with the chains and subjects of corporate CAs."""
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,8 @@ CA = "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign,cRLSign\n"
 LEAF = "keyUsage=digitalSignature\nextendedKeyUsage=serverAuth,clientAuth\nsubjectAltName=DNS:fl.bank.example\n"
 TEMPLATE = "1.3.6.1.4.1.311.20.2=ASN1:BMPSTRING:WebServer\n"
 EC, RSA = "ec -pkeyopt ec_paramgen_curve:P-384", "rsa:2048"
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
 
 
 @pytest.fixture(autouse=True)

@@ -109,6 +109,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("nft"), reason="needs root and nftables")
 def test_mesh_finds_black_hole_in_network_namespace(tmp_path):
     command = ["unshare", "--net", sys.executable, "-c", BLACK_HOLE, tmp_path]

@@ -34,6 +34,7 @@ def resolve_with(monkeypatch, hosts):
     return asked
 
 
+@pytest.mark.slow
 async def test_outbound_only_sites_behind_proxy_use_it_for_every_connection(cluster, tmp_path, monkeypatch):
     port, asked = cluster.members["node0"].mesh_port, resolve_with(monkeypatch, {})
     cluster.members["node0"] = Member("localhost", port)  # only the proxy can resolve it
@@ -67,6 +68,7 @@ async def failure(proxy, member):
     return raised.value.failure.cause
 
 
+@pytest.mark.slow
 async def test_each_refusal_of_real_proxy_has_its_own_cause(cluster, tmp_path):
     member, other = cluster.members["node0"], cluster.members["node1"]
     with tinyproxy(tmp_path, [member.mesh_port]) as port:
