@@ -57,6 +57,7 @@ INPUTS = {
     "POST /v1/server-apps": "appliance.site.work_orders:ServerAppOutcome",
     "PUT /v1/programs/*/data": "appliance.protocol.data_reports:DataReport",
     "PUT /v1/dry-runs/*": "appliance.site.dry_runs:DryRunResult",
+    "PUT /v1/sandbox": "appliance.node.api.site_server:_SandboxReport",
 }
 """Inputs that users write."""
 RESPONSES = {
@@ -130,6 +131,7 @@ FORMATS = {
     "trainer/trained-samples": "appliance.trainer.evaluation.sample_records:Record",
     "trainer/trained-samples: origins": "appliance.trainer.evaluation.sample_records:Origins",
     "data-reports": "appliance.protocol.data_reports:DataReport",
+    "overlaps": "appliance.protocol.messages:SiteOverlap",
     "value-counts": "appliance.node.status.share_checks:_Check",
     "trainer/sent-results": "appliance.trainer.process.sent_results:_Record",
     "trainer/data-revisions": "appliance.trainer.process.dataset_record:_Record",
