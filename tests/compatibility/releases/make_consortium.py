@@ -4,7 +4,8 @@ Run ``python -m tests.compatibility.releases.make_consortium DIRECTORY`` in the 
 
 DIRECTORY/consortium.tar.xz has four members with their own trust anchors, site metrics, a split by patient,
 personalized models, an analysis, the studies of ``GENERATED``, a running study with a compressed sum, and a backup.
-It also has a description, approved variants, a pending proposal and two changed tables.
+It also has a description, approved variants, a pending proposal, two changed tables, declared identifiers, validated
+regressions on one row for each person, a decision threshold, and a study that was paused in a round.
 Two members got SIGKILL. The keys are for tests only, and the data is synthetic.
 """
 
@@ -20,14 +21,17 @@ from pathlib import Path
 
 from PIL import Image
 
+from appliance.common.ids import NodeName
 from appliance.config.cluster_file import read_cluster_file
 from appliance.evidence import check
+from appliance.federation.storage.updates import UpdateStore
 from appliance.node.membership.member_config import edit_document
+from appliance.protocol.operator_requests import SetStudyState
 from tests.compatibility.releases.make_stored import TIMEOUT_S, strip_owner
-from tests.compatibility.releases.stored import MEMBERS, PORT, Consortium
+from tests.compatibility.releases.stored import HOLDERS, LATE_HOLDERS, MEMBERS, PORT, THRESHOLD, Consortium
 from tests.end_to_end.process.waiting import until
 
-FIRST_PORT = PORT + 180
+FIRST_PORT = PORT + 220
 """Each release needs 40 ports of its own, because they are committed and the tests run in parallel."""
 
 TRAINING = """privacy = { exchange = "sum", site_metrics = "shared" }
@@ -58,6 +62,37 @@ analyses = [
   { method = "cox", time = "days", event = "died", terms = ["age", "arm"] },
 ]
 """
+PER_PERSON_ANALYSIS = """privacy = { exchange = "sum" }
+[task]
+kind = "analysis"
+name = "statistics"
+data = "visits"
+[task.options]
+numbers = ["age", "dose", "days"]
+categories = { arm = ["a"], died = ["no", "yes"] }
+unlisted = "other"
+per_person = { id = "patient", first = "days" }
+analyses = [
+  { method = "summary" },
+  { method = "logistic", outcome = "died", terms = ["age", "dose"], validate = true },
+  { method = "cox", time = "days", event = "died", terms = ["age", "dose"], validate = true },
+]
+"""
+LONG_ROUND = """privacy = { exchange = "sum", site_metrics = "shared" }
+training = { epochs = 25, batch_size = 16 }
+rounds = { last = 1, deadline_s = 900.0 }
+[task]
+name = "tabular"
+data = "claims"
+[task.options]
+label = "paid"
+classes = ["no", "yes"]
+numbers = ["amount"]
+hidden = [4]
+split = { group = "holder" }
+"""
+PAUSE_AT = 0.7
+"""The progress of node1 at which its round is paused. The test trains the remainder."""
 GENERATED = {
     "trees": "--data visits --label died --model trees --site node0 --site node1 --site node2",
     "images": "--data scans --architecture shufflenet_v2_x0_5 --size 32",
@@ -82,12 +117,15 @@ def record(home: Path) -> None:
     with cluster.running(home / "log") as processes:
         _start(cluster, "risk", f"rounds = {{ last = 3, interval_s = 0.5 }}\n{TRAINING}")
         _start(cluster, "paper", ANALYSIS)
-        _wait(lambda: _are_finished(cluster), "both finish")
+        _start(cluster, "persons", PER_PERSON_ANALYSIS)
+        _wait(lambda: _are_finished(cluster), "the three studies finish")
         _wait(lambda: cluster.lineage("risk")[2]["answer"], "version 2 is personalized")
         _run_generated(cluster)
+        _evaluate_with_threshold(cluster)
         _run_variant(cluster)
         _propose_evaluation(cluster)
         _publish_description(cluster)
+        _pause_in_round(cluster)
 
         compressed = 'delivery = { compression = "int8" }'
         _start(cluster, "running", f"rounds = {{ interval_s = 3.0 }}\n{compressed}\n{TRAINING}")
@@ -99,6 +137,10 @@ def record(home: Path) -> None:
         cluster.call("backup", folder / "node3.zip", node="node3")
         (folder / "expected.json").write_text(json.dumps(cluster.contents(), indent=1))
         (folder / "descriptions.json").write_text(json.dumps(cluster.descriptions(), indent=1))
+
+        # node0 keeps the update of the paused study, so that of the running study gets the second file.
+        second_update = folder / "node0/state/update/update.1"
+        until(second_update.exists, "node0 has two updates", within_s=TIMEOUT_S, every_s=0.01)
         for process in processes[:2]:
             process.kill()
     with tarfile.open(home / "consortium.tar.xz", "w:xz", preset=9) as tar:
@@ -106,7 +148,7 @@ def record(home: Path) -> None:
 
 
 def _without_plots(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    if re.fullmatch(r"\./exported/.*\.(png|svg|pdf)", entry.name):
+    if re.fullmatch(r"\./exported/.*\.(png|svg|pdf|html)", entry.name):
         return None
     return strip_owner(entry)
 
@@ -117,6 +159,7 @@ def _found(cluster: Consortium) -> None:
         (folder / node).mkdir(parents=True)
         _write_visits(folder / node / "visits.csv", rng)
         _write_scans(folder / node / "scans", rng)
+        cluster.add_claims(node, range(HOLDERS[node]))
         address = "--host", "127.0.0.1", "--mesh-port", str(FIRST_PORT + 10 * number)
         cluster.call("member", "create", node, *address, "--ca", folder / f"{node}-ca", node=node)
     cluster.call("member", "found", "kept", *folder.glob("*/*.member.json"), "--out", cluster.file)
@@ -130,13 +173,22 @@ def _found(cluster: Consortium) -> None:
         file = folder / node / "node.toml"
         visits = f"visits=table:{file.with_name('visits.csv')}"
         scans = f"scans=images:{file.with_name('scans')}"
+        claims = f"claims=table:{file.with_name('claims.csv')}"
         accept = "ask" if node == "node1" else "all"
-        options = ["--fingerprint", fingerprint, "--accept", accept, "--data", visits, "--data", scans]
+        options = ["--fingerprint", fingerprint, "--accept", accept]
+        options += ["--data", visits, "--data", scans, "--data", claims]
         if node == "node0":
             options += ["--data", f"registry=table:{registry}"]
         cluster.call("member", "join", cluster.file, *options, node=node)
 
-        values = {("operator", "port"): FIRST_PORT + 2 + 10 * number, ("consensus", "election_timeout_s"): 5.0}
+        values = {
+            ("operator", "port"): FIRST_PORT + 2 + 10 * number,
+            ("consensus", "election_timeout_s"): 5.0,
+            ("data", "visits", "id"): "patient",
+            ("data", "claims", "id"): "holder",
+            # Local models take space and CPU time. Only node1 predicts with its own.
+            ("trainer", "personalization"): node == "node1",
+        }
         file.write_text(edit_document(file.read_text().replace(f"{file.parent}/", ""), values, file))
 
 
@@ -173,6 +225,13 @@ def _generate(cluster: Consortium, name: str) -> Path:
     return file
 
 
+def _evaluate_with_threshold(cluster: Consortium) -> None:
+    with contextlib.chdir(cluster.folder):
+        cluster.call("study", "new", "alarm", "--evaluate", "trees", "--threshold", str(THRESHOLD), "--yes")
+        cluster.call("study", "start", "alarm.toml")
+    _wait(lambda: _are_finished(cluster), "the evaluation finishes")
+
+
 def _run_variant(cluster: Consortium) -> None:
     """Approve two variants at node1, and use one of them."""
     cluster.call("study", "approve", "trees", "--variants", "2", "--note", "Ethics vote 7")
@@ -189,6 +248,35 @@ def _propose_evaluation(cluster: Consortium) -> None:
 def _publish_description(cluster: Consortium) -> None:
     cluster.call("data", "publish", "registry", "--yes", node="node0")
     _wait(cluster.descriptions, "the description is listed")
+
+
+def _pause_in_round(cluster: Consortium) -> None:
+    """Pause a study while node1, which has the most rows, still trains. Then change the table of node2."""
+
+    def is_nearly_trained() -> bool:
+        status = cluster.get("/v1/status")
+        progress = status["progress"] or 0.0
+        return PAUSE_AT <= progress < 1.0 and len(cluster.lineage("paused")) == 2
+
+    _start(cluster, "paused", LONG_ROUND)
+    digest = cluster.studies()["paused"]["digest"]
+    until(is_nearly_trained, "node1 has trained most of the round", within_s=TIMEOUT_S)
+
+    # A command would take so long to start that node1 could finish.
+    cluster.api().submit_request(SetStudyState(study="paused", to="pause", digest=digest))
+    checkpoint = cluster.folder / "node1/state/trainer/checkpoint" / f"study-{digest.removeprefix('sha256:')}"
+    _wait(checkpoint.exists, "node1 has a checkpoint")
+    for node in MEMBERS:
+        assert _has_trained_update(cluster, node) == (node != "node1"), f"{node}: change the round's length"
+
+    cluster.add_claims("node2", LATE_HOLDERS)
+
+
+def _has_trained_update(cluster: Consortium, node: NodeName) -> bool:
+    """Return whether a node has an update of the study ``paused`` that was trained on its latest version."""
+    base = cluster.lineage("paused")[-1]["digest"]
+    updates = UpdateStore(cluster.folder / node / "state/update").load()
+    return any(update.study == "paused" and update.base == base for update in updates)
 
 
 def _change_tables(cluster: Consortium) -> None:

@@ -4,6 +4,7 @@ import contextlib
 import csv
 import json
 import os
+import random
 import re
 import subprocess
 import sys
@@ -12,6 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from click.testing import CliRunner
+
+from appliance.cli.main import main
+from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.sdk.client import NodeApi
 from tests.archives import DATA_FILTER
@@ -26,6 +31,12 @@ MEMBERS = (*NODES, "node3")
 PORT = 25_000
 """The base port of the recorded clusters."""
 PORTS = 40
+HOLDERS = {"node0": 100, "node1": 2000, "node2": 100, "node3": 100}
+"""The number of persons in each member's table of claims. Each has two claims."""
+LATE_HOLDERS = range(1000, 1050)
+"""The persons that node2 adds to that table while the study ``paused`` is paused."""
+THRESHOLD = 0.3
+"""The decision threshold of the study ``alarm``."""
 
 
 def unpack(release: str, folder: Path) -> None:
@@ -62,8 +73,18 @@ class Cluster:
         assert not result.returncode, f"{args}: {result.stderr}"
         return result.stdout
 
+    def api(self, node: NodeName = "node1") -> NodeApi:
+        return NodeApi(self.folder / node / "state")
+
+    def get(self, path: str, node: NodeName = "node1") -> Any:
+        """Return the JSON response of a node's operator API. Polling it is much cheaper than running a command."""
+        return json.loads(self.api(node).get(path))
+
     def has_leader(self) -> bool:
-        return self.run("status", "--json").returncode == 0
+        try:
+            return self.get("/v1/status")["leader"] is not None
+        except OperatorError:
+            return False
 
     def studies(self) -> dict[StudyName, Any]:
         """Return each study as ``GET /v1/studies`` reports it."""
@@ -81,6 +102,13 @@ class Consortium(Cluster):
     def file(self) -> Path:
         return self.folder / "kept.cluster.json"
 
+    def call(self, *args: str | Path, node: NodeName = "node1") -> str:
+        """Run a command that must succeed in this process, so that all commands share one import of PyTorch."""
+        runner = CliRunner(env={"P2PFL_CONFIG": str(self.folder / node / "node.toml")})
+        result = runner.invoke(main, [*map(str, args)], catch_exceptions=False)
+        assert not result.exit_code, f"{args}: {result.output}"
+        return result.stdout
+
     @contextlib.contextmanager
     def running(self, log: Path) -> "Iterator[list[subprocess.Popen[bytes]]]":
         with log.open("ab") as out, contextlib.ExitStack() as stack:
@@ -90,11 +118,6 @@ class Consortium(Cluster):
                 processes.append(stack.enter_context(subprocess.Popen(command, stdout=out, stderr=out)))
                 stack.callback(processes[-1].terminate)
             yield processes
-
-    def get(self, path: str, node: NodeName = "node1") -> Any:
-        """Return the JSON response of a node's operator API."""
-        api = NodeApi(self.folder / node / "state")
-        return json.loads(api.get(path))
 
     def lineage(self, study: StudyName) -> list[dict[str, Any]]:
         """Unlike ``model list``, also return the versions of an analysis."""
@@ -137,6 +160,18 @@ class Consortium(Cluster):
         with (self.folder / node / "visits.csv").open("a", newline="") as file:
             csv.writer(file).writerows(rows)
 
+    def add_claims(self, node: NodeName, holders: range) -> None:
+        """Append two claims of each holder to a site's table, which is created if missing."""
+        rng = random.Random(f"{node} {holders.start}")
+        with (self.folder / node / "claims.csv").open("a", newline="") as file:
+            table = csv.writer(file)
+            if file.tell() == 0:
+                table.writerow(["claim", "holder", "amount", "paid"])
+            for claim in range(2 * holders.start, 2 * holders.stop):
+                amount = rng.randrange(100)
+                paid = "yes" if rng.gauss(amount, 20) < 60 else "no"
+                table.writerow([claim, claim // 2, amount, paid])
+
     def export(self, out: Path) -> None:
         out.mkdir()
         self.call("model", "export", "2", "--study", "risk", "--out", out / "risk.safetensors")
@@ -150,6 +185,8 @@ class Consortium(Cluster):
             self._export_generated(out)
         if (self.folder / "private-trees.toml").exists():
             self._export_private_trees(out)
+        if (self.folder / "persons.toml").exists():
+            self._export_persons_and_alarm(out)
 
     def _export_generated(self, out: Path) -> None:
         """Export from the studies that are recorded from 0.4 on."""
@@ -166,6 +203,13 @@ class Consortium(Cluster):
         predict = "model", "predict", "latest", self.folder / "node1/visits.csv", "--study", "private-trees"
         self.call(*predict, "--common", "--out", out / "private-trees.csv")
         self.call("evidence", "private-trees", "--out", out / "private-trees-evidence.json")
+
+    def _export_persons_and_alarm(self, out: Path) -> None:
+        """Export from the studies that are recorded from 0.6 on."""
+        self.call("study", "result", "persons", "--out", out / "persons")
+        self.call("evidence", "persons", "--totals", "--out", out / "persons-evidence.json")
+        predict = "model", "predict", "latest", self.folder / "node1/visits.csv", "--study", "alarm"
+        self.call(*predict, "--common", "--out", out / "alarm.csv")
 
 
 def _command(*args: str | Path) -> list[str]:

@@ -150,9 +150,13 @@ def test_stored_evidence_round_trips(stored: Path, release: str) -> None:
 
 def test_stored_checkpoint_and_privacy_ledger_round_trip(stored: Path) -> None:
     for state in states(stored):
-        content = read_payload(state / "trainer/checkpoint/checkpoint", checkpoint._MAGIC)
-        header = checkpoint._decode(content).header
-        assert bytes(content[checkpoint._LENGTH_BYTES :]).startswith(msgspec.msgpack.encode(header))
+        files = list(state.glob("trainer/checkpoint/*"))
+        assert files, "the archive has no checkpoint"
+        for file in files:
+            content = read_payload(file, checkpoint._MAGIC)
+            header = checkpoint._decode(content).header
+            assert bytes(content[checkpoint._LENGTH_BYTES :]).startswith(msgspec.msgpack.encode(header))
+
         ledger = (state / "trainer/privacy/loans.json").read_bytes()
         assert (
             msgspec.json.format(msgspec.json.encode(msgspec.json.decode(ledger, type=dict[Digest, LedgerEntry])))

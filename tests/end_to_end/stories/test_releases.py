@@ -22,12 +22,31 @@ from appliance.evidence import check
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.trainer.privacy.ledger import Ledger
 from tests.archives import DATA_FILTER
-from tests.compatibility.releases.stored import CONSORTIA, MEMBERS, PORTS, RELEASES, Cluster, Consortium, unpack
+from tests.compatibility.releases.stored import (
+    CONSORTIA,
+    HOLDERS,
+    LATE_HOLDERS,
+    MEMBERS,
+    PORTS,
+    RELEASES,
+    THRESHOLD,
+    Cluster,
+    Consortium,
+    unpack,
+)
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 
 UNCHANGED = ("version", "round", "digest", "base", "updates", "samples", "rolled_back_to")
 ENDS_WITHIN_S = 60.0
+CLAIMS_SUMMARY = """name = "holders"
+privacy = { exchange = "sum" }
+[task]
+kind = "analysis"
+name = "statistics"
+data = "claims"
+options = { numbers = ["amount"], per_person = { id = "claim" }, analyses = [{ method = "summary" }] }
+"""
 
 
 @pytest.fixture(params=[(release, name) for release in RELEASES for name in ("clean", "killed")], ids="-".join)
@@ -90,7 +109,7 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
-@pytest.mark.ci_cases("e975137d")
+@pytest.mark.ci_cases("9558dad6")
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
 def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(archive, tmp_path, **DATA_FILTER)
@@ -98,6 +117,7 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
     expected = json.loads((tmp_path / "expected.json").read_text())
     cluster.call("restore", tmp_path / "node3.zip", node="node3")
     is_from_0_5_on = "proposed" in expected
+    is_from_0_6_on = "paused" in expected
     if is_from_0_5_on:
         cluster.add_visits("node2", first_patient=2000)
 
@@ -113,6 +133,8 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
     with cluster.running(tmp_path / "log"):
         until(cluster.has_leader, "a leader", within_s=90)
         train()
+        if is_from_0_5_on:
+            wait_until_new_rows_train(cluster, expected["running"])
         if cluster.get("/v1/status")["protocol"] < PROTOCOL_VERSION:
             cluster.call("member", "finalize")
             train()
@@ -131,19 +153,24 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
             check_one_variant_is_left(cluster)
             check_proposal_runs(cluster, expected["proposed"]["digest"])
             check_private_trees_count_against_budget(cluster, expected)
+        if is_from_0_6_on:
+            check_paused_round_finishes(cluster, expected["paused"])
+            check_declared_identifiers_apply(cluster)
+            check_analysis_of_persons(cluster, again / "persons")
+            check_threshold_decides(again / "alarm.csv")
 
     for name, study in expected.items():
         assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
         check_lineage(study["lineage"], contents[name]["lineage"])
     for before, after in zip(expected["risk"]["lineage"], contents["risk"]["lineage"], strict=True):
         assert all(result.items() <= after["sites"][site].items() for site, result in before["sites"].items())
-    for file in (*exported.glob("*.safetensors"), *exported.glob("paper/*.csv"), *exported.glob("code/*")):
+    for file in (*exported.glob("*.safetensors"), *exported.glob("*/*.csv"), *exported.glob("code/*")):
         assert (again / file.relative_to(exported)).read_bytes() == file.read_bytes(), file.name
     for file in exported.glob("*.csv"):
         check_predictions(file, again / file.name)
     for file in exported.glob("*-evidence.json"):
         check_with_both_scripts(file, again / file.name, cluster.file)
-    cluster.call("evidence", "--recompute", exported / "paper-evidence.json", "--trust", cluster.file)
+    check_analysis_is_recomputed(cluster, "paper")
     assert not list(tmp_path.rglob("*.unreadable*")), "all stored files must be readable"
 
 
@@ -155,16 +182,23 @@ def check_decisions(stored: dict[str, Any], current: dict[str, Any]) -> None:
             assert current[name][key] == study[key], f"{key} of {name}"
 
 
+def wait_until_new_rows_train(cluster: Consortium, stored: dict[str, Any]) -> None:
+    """The first model after the restart may consist of stored updates, which lack the new rows."""
+    samples_before = max(model["samples"] for model in stored["lineage"])
+    until(
+        lambda: any(model["samples"] > samples_before for model in cluster.lineage("running")),
+        "a model from the changed table",
+        within_s=240,
+        every_s=1,
+    )
+
+
 def check_changed_tables(stored: dict[str, Any], current: dict[str, Any]) -> None:
     """The release recorded one change each at node0 and node2. Only the table of node2 has changed again."""
     sites = current["data"]["sites"]
     assert {name: site["changes"] for name, site in sites.items()} == {"node0": 1, "node2": 2}
     assert stored["data"]["sites"]["node0"].items() <= sites["node0"].items()
     assert set(stored["data"]["validation_changes"]) <= set(current["data"]["validation_changes"])
-
-    samples_before = max(model["samples"] for model in stored["lineage"])
-    samples_after = max(model["samples"] for model in current["lineage"])
-    assert samples_after > samples_before
 
 
 def check_description_is_shared(cluster: Consortium) -> None:
@@ -198,8 +232,63 @@ def check_private_trees_count_against_budget(cluster: Consortium, stored: dict[s
     assert ledger.limit_violation(network, ledger.get(network))
 
 
+def check_paused_round_finishes(cluster: Consortium, stored: dict[str, Any]) -> None:
+    """node1 has a checkpoint. node0 and node2 have finished updates, and node2 has got more rows since."""
+    log = cluster.folder / "log"
+    log_offset = log.stat().st_size
+    cluster.call("study", "resume", "paused")
+    wait_until_finished(cluster, "paused")
+
+    statistics = stored["lineage"][-1]
+    trained = cluster.lineage("paused")[-1]
+    assert (trained["base"], trained["updates"]) == (statistics["digest"], len(MEMBERS))
+    assert trained["samples"] == statistics["samples"], "node2 must send its stored update, and not train again"
+    assert log.read_bytes()[log_offset:].count(b"from its checkpoint") == 1
+
+
+def check_declared_identifiers_apply(cluster: Consortium) -> None:
+    """The study would keep each claim. Only the sites' declarations reduce the claims to one for each holder."""
+    file = cluster.folder / "holders.toml"
+    file.write_text(CLAIMS_SUMMARY)
+    cluster.call("study", "start", file)
+    wait_until_finished(cluster, "holders")
+
+    summary = cluster.get("/v1/studies/holders/result")["tables"]["summary"]["columns"]
+    assert summary["count"][0] == sum(HOLDERS.values()) + len(LATE_HOLDERS)
+
+
+def check_analysis_of_persons(cluster: Consortium, report: Path) -> None:
+    """Each site had two visits for each of its 150 patients."""
+    tables = json.loads((report / "result.json").read_text())["tables"]
+    summary = tables["summary"]["columns"]
+    assert summary["count"][0] == 150 * len(MEMBERS)
+    assert "other" in summary["level"]
+
+    stored_tables = json.loads((cluster.folder / "exported/persons/result.json").read_text())["tables"]
+    for name in ("logistic", "cox"):
+        stored = stored_tables[name]["details"]["c_index_validated"]
+        assert tables[name]["details"]["c_index_validated"] == stored
+    check_analysis_is_recomputed(cluster, "persons")
+
+
+def check_analysis_is_recomputed(cluster: Consortium, name: str) -> None:
+    evidence = cluster.folder / f"exported/{name}-evidence.json"
+    cluster.call("evidence", "--recompute", evidence, "--trust", cluster.file)
+
+
+def check_threshold_decides(predictions: Path) -> None:
+    with predictions.open(newline="") as file:
+        rows = list(csv.DictReader(file))
+
+    for row in rows:
+        is_event = float(row["died_yes"]) >= THRESHOLD
+        assert (row["died_predicted"] == "yes") == is_event
+    assert any(THRESHOLD <= float(row["died_yes"]) < 0.5 for row in rows), "the default must decide otherwise"
+
+
 def study_view(cluster: Consortium, name: str) -> dict[str, Any]:
-    return next(each["view"] for each in cluster.get("/v1/studies") if each["study"]["name"] == name)
+    [study] = cluster.get(f"/v1/studies?study={name}")
+    return study["view"]
 
 
 def wait_until_finished(cluster: Consortium, name: str) -> None:
@@ -232,11 +321,13 @@ def check_evidence_with_both_scripts(cluster: Cluster) -> None:
 
 
 def check_with_both_scripts(stored: Path, regenerated: Path, root_of_trust: Path) -> None:
-    for script, file in ((Path(check.__file__), stored), (stored.with_name("check.py"), regenerated)):
-        command = [sys.executable, str(script), str(file), str(root_of_trust)]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert result.returncode == 0, result.stdout + result.stderr
-        assert "UNSIGNED" not in result.stdout
+    report = check.check(stored, root_of_trust, models=[])
+    assert "UNSIGNED" not in "\n".join(report)
+
+    command = [sys.executable, str(stored.with_name("check.py")), str(regenerated), str(root_of_trust)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "UNSIGNED" not in result.stdout
 
 
 def check_unsigned_versions_are_reported(cluster: Cluster, trained: int) -> None:
