@@ -311,6 +311,18 @@ def test_rejects_signed_entries_inconsistent_with_study(log: EvidenceBuilder, re
         FORGERIES[reason](log).verify()
 
 
+def test_rejects_round_without_an_approval_if_a_site_is_demoted_before_its_commit(tmp_path: Path) -> None:
+    study = Study(name="loans", privacy=Privacy(sites=tuple(FOUR_NODES)))
+    log = EvidenceBuilder(tmp_path, FIVE_NODES, study)
+    log.start().decide("node1", "node2", "node3")
+    log.decide("node1", approves=False).version()
+    log.change(log.voters.with_demoted("node3"))
+    log.version(members=4, updates=4)
+
+    with pytest.raises(VerificationError, match="approval of node1"):
+        log.verify()
+
+
 @pytest.mark.parametrize("name", [*BUILT_IN_TRAINING_TASKS, "script", "statistics"])
 @pytest.mark.parametrize("pin", [{}, {"code": "sha256:" + "0" * 64}, {"bundle": "sha256:" + "0" * 64}])
 def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
