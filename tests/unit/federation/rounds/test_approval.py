@@ -8,7 +8,7 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.federation.sealed import actions as sealed
 from appliance.protocol.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
-from appliance.protocol.operator_requests import SetApproval, StartStudy
+from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, follow, lead, new_core, opened_rounds
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
 
@@ -63,6 +63,18 @@ def test_training_stops_when_approval_is_withdrawn() -> None:
     assert do.StopTraining() in actions
     core.participant.on_training_stopped(START)
     assert not _trains(_announce_round(core))
+
+
+def test_round_of_deleted_study_is_not_trained_when_its_name_is_approved_again() -> None:
+    core = _core(APPROVED)
+    _announce_round(core)
+    core.on_entries_committed([change_entry(SetStudyState(STUDY.name, "delete"))], START)
+    core.participant.on_training_stopped(START)
+
+    start = change_entry(StartStudy(STUDY, INITIAL_MODEL), "node1")
+    actions = core.on_entries_committed([start, change_entry(APPROVED, "node0")], START)
+    actions += core.on_model_stored(INITIAL_MODEL.digest, START)
+    assert not _trains(actions)
 
 
 def test_refusal_is_restored_from_snapshot() -> None:

@@ -4,18 +4,37 @@ import re
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
+from appliance.cluster.raft.membership import encode_membership
 from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.ready import Role
 from appliance.common.errors import StateError
 from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.federation.rounds import actions as do
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
+from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.federation.sealed import actions as sealed
 from appliance.protocol.messages import Participation
-from tests.unit.federation.rounds.cores import START, at, commit, first_entry, follow, lead, new_core, statements
+from appliance.protocol.operator_requests import SetApproval, StartStudy
+from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.transcript import Transcript
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from tests.memberships import make_membership
+from tests.unit.federation.rounds.cores import (
+    START,
+    at,
+    change_entry,
+    commit,
+    first_entry,
+    follow,
+    lead,
+    new_core,
+    statements,
+)
 from tests.unit.federation.rounds.entries import model
 
 # --- leading ----------------------------------------------------------------------------------------------------------
@@ -124,6 +143,35 @@ def test_removed_node_stops_waiting_for_leader() -> None:
 
 
 # --- the lineage ------------------------------------------------------------------------------------------------------
+
+
+def _core_in_analysis() -> NodeCore:
+    """Return the core of a follower that works on the first sum of an analysis of three sites."""
+    sites = ("node0", "node1", "node2")
+    analysis = Study("digits", task=TaskSettings("ours:count", kind="analysis"), privacy=Privacy("sum", sites=sites))
+    digest = Transcript(analysis.digest).digest
+    core = new_core(study=None, stored=frozenset({digest}))
+    core.studies.protocol = PROTOCOL_VERSION
+    core.on_entries_committed([change_entry(StartStudy(analysis, InitialModel(digest)))], START)
+    approval = SetApproval(analysis.name, analysis.digest, approves=True)
+    core.on_entries_committed([change_entry(approval, site) for site in sites], START)
+    core.on_entries_committed([commit(model(0, digest=digest, updates=0))], START)
+
+    follow(core)
+    key, training_round, _ = statements("node1", 1)
+    first_sum = replace(training_round, base=digest, sealed=None, kind="describe", is_analysis=True)
+    core.on_leader_statement(key, START, with_body=False)
+    core.on_leader_statement(first_sum, START, with_body=False)
+    assert core.participant.phase is ParticipantPhase.TRAINING
+    return core
+
+
+def test_participant_leaves_round_of_analysis_that_a_removal_has_ended() -> None:
+    core = _core_in_analysis()
+    remaining = encode_membership(make_membership(["node0", "node1"]))
+    actions = core.on_entries_committed([Entry(1, 1, "members", remaining)], START)
+    actions += core.tick(START)
+    assert do.StopTraining() in actions
 
 
 def test_restore_discards_pending_update_with_key_of_its_round() -> None:
