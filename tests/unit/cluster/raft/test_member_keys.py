@@ -10,7 +10,7 @@ from appliance.protocol.members import Anchor, MemberRecord
 from tests.memberships import make_membership
 from tests.simulated.raft.disk import Disk
 from tests.simulated.raft.keys import VirtualKeys
-from tests.unit.cluster.raft.harness import HEARTBEAT, TIMEOUT, RaftCluster
+from tests.unit.cluster.raft.harness import HEARTBEAT, TIMEOUT, RaftCluster, cluster_with_leader
 
 
 def record(name, key=b"first"):
@@ -99,6 +99,23 @@ def test_abstaining_node_replicates_but_neither_signs_nor_campaigns():
     cluster.nodes["d"].set_abstaining(abstains=False)
     cluster.advance(10 * TIMEOUT)
     assert cluster.leaders() - {"a"}
+
+
+def test_abstaining_node_without_a_leader_learns_the_voter_changes_that_it_has_missed():
+    cluster = cluster_with_leader(3)
+    cluster.down.add("c")
+    cluster.join("d")
+    cluster.nodes["a"].add_learner("d", "d", cluster.now)
+    cluster.advance(2 * TIMEOUT)
+    cluster.nodes["a"].transfer_leadership(cluster.now, "d")
+    cluster.advance(2 * HEARTBEAT)
+
+    cluster.start("c").set_abstaining(abstains=True)
+    cluster.down.clear()
+    cluster.cut("c", "d")  # the mesh accepts only the members that a node knows
+    cluster.advance(2 * TIMEOUT)
+    cluster.ping_all()
+    assert "d" in cluster.nodes["c"].voters.voters
 
 
 def test_abstention_is_waived_if_quorum_needs_every_voter():
