@@ -142,6 +142,15 @@ def test_latest_pending_update_survives_restart(tmp_path: Path) -> None:
     assert UpdateStore(tmp_path).get(UPDATE.study) == UPDATE
 
 
+def test_pending_update_is_loaded_without_weights_that_its_record_contains(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    record = {"update": UPDATE, "weights": store.weights.put(b"weights")}
+    write_checksummed(tmp_path / "update", b"p2pfl-node kept update 2\n", msgspec.msgpack.encode(record))
+
+    [loaded] = store.load()
+    assert bytes(loaded.weights) == b""
+
+
 def test_discarding_an_earlier_update_keeps_the_pending_one(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, UPDATE)
