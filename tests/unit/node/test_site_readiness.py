@@ -8,12 +8,16 @@ import pytest
 from appliance.common.data_problems import ReadinessProblem
 from appliance.common.ids import start_id
 from appliance.federation.runtime.readiness import Readiness, SiteStudy
-from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.node.site_readiness import ReadinessObserver
+from appliance.protocol.approval_terms import ApprovalTerms, Original
+from appliance.protocol.operator_requests import SetApproval
+from appliance.protocol.settings import Privacy, StudiesSettings, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk import readiness as waiting
 from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import WorkOrder
+from tests.unit.federation.rounds.cores import START, STUDY, change_entry, new_core
 
 TABLE = Study("table", task=TaskSettings("tabular"))
 READY = DryRunResult(state="ready")
@@ -115,3 +119,21 @@ def test_interrupted_dry_run_resolves_nothing():
     readiness.on_dry_run(study.order.id, NO_COLUMN)
     readiness.on_dry_run(study.order.id, DryRunResult(state="failed", reason="the file has changed"))
     assert study.shared_problem == "missing-column"
+
+
+def test_failure_of_a_variant_is_forgotten_once_it_has_its_own_approval():
+    core = new_core()
+    original = Original(study="original", digest=TABLE.digest)
+    core.studies.by_name[STUDY.name].set_terms("node0", ApprovalTerms(variant_of=original))
+    readiness = Readiness()
+    trainer = SimpleNamespace(readiness=readiness, idle_policy=SimpleNamespace(may_train=True))
+    observer = ReadinessObserver(core, SimpleNamespace(trainer=trainer, clock=lambda: START), StudiesSettings())
+    observer.update()
+    [variant] = readiness.studies.values()
+    variant.work = DryRunResult(state="failed")
+
+    approval = SetApproval(STUDY.name, STUDY.digest, approves=True)
+    core.on_entries_committed([change_entry(approval, "node0")], START)
+    observer.update()
+    [approved] = readiness.studies.values()
+    assert not approved.has_failed_work
