@@ -55,6 +55,13 @@ def test_metrics_are_weighted_by_samples_and_accuracy_is_not_rounded():
     assert agrees_with(result, pool_reports(build_report(5, shared_counts(order, *site), Norms()) for site in sites))
 
 
+@pytest.mark.parametrize(("defined", "shared"), [(9, None), (10, 0.75)])
+def test_auroc_is_not_in_a_sites_report_if_it_is_defined_for_few_samples(defined, shared):
+    counts = Counts.of(100, 80, 0.5).with_own({"auroc": 0.75}, {"auroc": defined})
+    metrics = build_report(5, counts, Norms()).metrics
+    assert (metrics.auroc, metrics.own.get("auroc")) == (shared, shared)
+
+
 def test_protocol_1_gets_the_metrics_of_release_0_2():
     counts = Counts.of(10, 5, 1.0).with_own({"f1": 0.3})
     assert (counts.metrics().f1, counts.metrics().own) == (None, {"f1": 0.3})
