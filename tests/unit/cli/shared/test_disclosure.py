@@ -81,6 +81,12 @@ def test_repetition_warning_needs_same_data_seed_and_possible_base(changes: dict
     assert bool(repetition_warning(study, [FIRST, study])) is warns
 
 
+def test_repetition_warning_ignores_the_threshold() -> None:
+    task = replace(FIRST.task, options={**FIRST.task.options, "threshold": 0.2})
+    study = replace(FIRST, name="second", task=task)
+    assert repetition_warning(study, [FIRST])
+
+
 @pytest.mark.parametrize(
     ("privacy", "aggregation", "is_unlimited"),
     [
