@@ -29,6 +29,7 @@ from p2pfl_node import Node
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry
 from tests.unit.node.api.fake import FakeNode, served
+from tests.unit.node.api.summaries import summary_of
 
 T = TypeVar("T")
 LOGGER = "appliance.sdk.node"
@@ -294,3 +295,13 @@ def test_permission_error_suggests_sudo(file: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("appliance.system.unix_sockets.UnixConnection.connect", refuse)
     with pytest.raises(OperatorError, match=r"^permission denied .*sudo"):
         Node(file).studies()
+
+
+async def test_studies_with_an_external_site_have_the_internal_metric(file: Path, fake: FakeNode) -> None:
+    best = EvaluationView(0, Metrics(0.9, 0.3, 800))
+    _update_view(fake, best=best, watch="loss", better="lower", validation_only=["node1"])
+    groups = {"internal": Metrics(0.9, 0.2, 400), "external": Metrics(0.9, 0.4, 400)}
+    fake.summaries["loans"] = summary_of(fake.details[0].view, groups)
+
+    [study] = await _with_node(file, fake, lambda node: node.studies())
+    assert (study.get("compared.loss"), study["loss"]) == (0.2, 0.3)

@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -18,6 +19,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.protocol.settings import Data, ExchangeName, Privacy, Rounds, StudiesSettings, TaskSettings
 from appliance.protocol.study import Study
+from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import EvaluationView, SiteResultView
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.study_file import render_study
@@ -114,6 +116,18 @@ async def test_list_with_an_external_site_shows_the_internal_metric(folder: Path
     output = (await _invoke(folder, fake, "study", "list")).stdout
     assert "0.1332" in output
     assert "0.1373" not in output
+
+
+async def test_list_has_all_studies_if_the_summary_of_one_is_not_available(folder, fake, monkeypatch):
+    best = EvaluationView(9, Metrics(0.9, 0.3, 800))
+    view = msgspec.structs.replace(details().view, best=best, validation_only=["node1"])
+    fake.details = [msgspec.structs.replace(details(), view=view), details(Study("other"))]
+    monkeypatch.setattr(NodeApi, "summary", mock.Mock(side_effect=OperatorError("the archive is damaged")))
+
+    result = await _invoke(folder, fake, "study", "list")
+    assert result.exit_code == 0, result.output
+    assert [line.split()[0] for line in result.stdout.splitlines()[2:]] == ["loans", "other"]
+    assert "the archive is damaged" in result.stderr
 
 
 async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNode) -> None:
