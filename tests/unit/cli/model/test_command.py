@@ -6,6 +6,7 @@ import json
 import re
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -283,6 +284,20 @@ async def test_export_of_an_evaluation_names_its_model(folder, loans, tmp_path):
     result = await _invoke(folder, loans, "export", 1, "--out", tmp_path / "model")
     assert result.exit_code == 0, result.output
     assert json.loads((tmp_path / "model.json").read_text())["source"] == {"study": "risk", "version": 7}
+
+
+async def test_exported_program_of_an_evaluation_names_its_model(folder, loans, tmp_path, monkeypatch):
+    [trained] = loans.details
+    study = msgspec.structs.replace(trained.study, rounds=Rounds(last=0), initial="study:risk")
+    loans.details = [msgspec.structs.replace(trained, study=study, source_study="risk", source_version=7)]
+    export_program = mock.Mock(return_value=b"program")  # tracing takes seconds
+    monkeypatch.setattr("appliance.trainer.export.program.export_program", export_program)
+
+    result = await _invoke(folder, loans, "export", 1, "--out", tmp_path / "model", "--format", "torch")
+    assert result.exit_code == 0, result.output
+    _, _, embedded_files, *_ = export_program.call_args.args
+    metadata = json.loads(embedded_files["p2pfl-node.json"])
+    assert metadata.get("source") == {"study": "risk", "version": 7}
 
 
 @pytest.mark.slow
