@@ -5,8 +5,16 @@ import torch
 from safetensors.numpy import load
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.config import config
+from appliance.local.simulation.program_site import ProgramSite
+from appliance.local.simulation.site import Submission
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.readiness.program import dry_run_program
 from appliance.site.payloads import decode_weights
 from appliance.site.program_model import ProgramModel
+from appliance.site.work_orders import WorkResult
+from tests.unit.cli.study.test_review import CODE, with_code
 
 
 def tied_network():
@@ -33,3 +41,21 @@ def test_tensors_that_have_diverged_are_not_dropped():
     model.weights(base)
     with pytest.raises(OperatorError, match="differ"):
         model.encode_update({**tied_network(), "1.weight": torch.zeros(5, 3)}, lambda: base)
+
+
+def test_dry_run_evaluates_an_update_with_all_names(tmp_path, monkeypatch):
+    program = ProgramModel(tied_network())
+    loaded_names = []
+
+    def execute(_, order, base):
+        if base is None:
+            weights = program.initial_model(b"")
+        else:
+            loaded_names.append(set(program.weights(base)))
+            weights = program.encode_update(tied_network(), lambda: base)
+        return Submission(result=WorkResult(compute_digest(weights), samples=100), weights=weights)
+
+    monkeypatch.setattr(ProgramSite, "execute", execute)
+    [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1))
+    dry_run_program(config.load(file), with_code(CODE), CODE, None)
+    assert loaded_names == [{"0.weight", "1.weight"}] * 2
