@@ -4,6 +4,7 @@ import random
 import shutil
 from collections import Counter
 
+import numpy as np
 import pytest
 import torch
 from msgspec import UNSET
@@ -18,6 +19,7 @@ from appliance.trainer.evaluation import side_rules
 from appliance.trainer.evaluation.loaded_samples import identify_samples
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_records import TRAINED_SAMPLES_DIR, RecordStore
+from appliance.trainer.evaluation.unseen_samples import leave_out_trained
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.loaded_data import LoadedData
@@ -116,6 +118,12 @@ def test_record_of_the_previous_release_gives_validation_rows_and_new_rows(tmp_p
     if task == "features":
         expected += ids(returning)
     assert evaluated(evaluate(site)) == expected
+
+
+def test_leaving_out_only_the_training_rows_causes_no_warning(tmp_path):
+    site = ChangingSite(tmp_path)
+    site.run(ROWS)
+    assert evaluate(site).history.warnings == []
 
 
 def test_study_without_the_key_keeps_its_validation_split(tmp_path):
@@ -360,3 +368,11 @@ def test_random_histories_detect_a_missing_rule(tmp_path, monkeypatch):
     monkeypatch.setattr(side_rules, "count_missing", lambda *_: 0)
     results = (find_violation(tmp_path / str(seed), "columns", seed) for seed in range(20))
     assert any(result and result[0] == "a trained row is evaluated" for result in results)
+
+
+@pytest.mark.parametrize(("untrained", "is_certain"), [([False, True, True], True), ([False, False, True], False)])
+def test_prediction_is_uncertain_of_omitted_rows_only_if_one_may_be_edited(untrained, is_certain):
+    trained = np.array([True, False, False])
+    comparison = side_rules.Comparison(trained=trained, untrained=np.array(untrained), validated=np.zeros(3, bool))
+    [line] = leave_out_trained(np.array([0, 1, 0]), comparison, "rows")
+    assert ("may" not in line.split()) is is_certain
