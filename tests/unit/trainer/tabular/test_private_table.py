@@ -20,8 +20,9 @@ from appliance.protocol.study import Study
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
 from appliance.task_types.tabular_options import parse_options
-from appliance.trainer.process.study_session import create_trainer
+from appliance.trainer.process.study_session import create_trainer, load_site_task
 from appliance.trainer.tabular.dataset import read_dataset, validation_mask
+from appliance.trainer.tabular.schema_check import match_report
 from appliance.trainer.tabular.task import tabular
 from tests.unit.trainer.tabular.test_predict import run
 
@@ -173,6 +174,25 @@ def test_split_of_a_tiny_table_is_unaffected_by_another_row(tmp_path):
     for seed in range(20):
         one, other = (validation_mask(each, parse_options(OPTIONS), seed, ReadMode.PRIVATE) for each in datasets)
         assert one.tolist() == other[:-1].tolist()
+
+
+@pytest.mark.parametrize("label", [{"classes": ["0", "1"]}, {"range": [0, 5]}], ids=["classes", "regression"])
+def test_table_without_any_label_gives_empty_sets(tmp_path, label):
+    path = tmp_path / "table.csv"
+    path.write_text("x,y\n" + "0.5,\n0.7,\n" * 50)
+    task = TaskSettings("tabular", "d", options={"label": "y", "numbers": ["x"], **label})
+    study = Study("s", task=task, rounds=Rounds(last=1), privacy=Privacy(epsilon=1.0))
+
+    loaded, _ = load_site_task(study, {"d": Data("table", path)}, tmp_path, None, node="a", strict=False, history=None)
+    assert (len(loaded.training), len(loaded.held_out)) == (0, 0)
+
+
+def test_regression_without_any_label_is_not_advised_to_list_classes(tmp_path):
+    path = tmp_path / "table.csv"
+    path.write_text("x,y\n" + "0.5,\n0.7,\n" * 50)
+    task = TaskSettings("tabular", "d", options={"label": "y", "numbers": ["x"], "range": [0, 5]})
+    report = match_report(task, Data("table", path), ReadMode.PRIVATE)
+    assert "classes =" not in " ".join(report.lines)
 
 
 def test_total_with_a_label_is_data_and_fails_a_check(tmp_path):
