@@ -18,12 +18,14 @@ from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.protocol.settings import Aggregation, Training
+from appliance.protocol.settings import Aggregation, Data, Training
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.protocol.study import Study
 from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.process.study_session import Session
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.loading import task_loader
+from appliance.trainer.process.study_session import Session, load_site_task
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.tensors.nested_tensors import CPU
 from appliance.trainer.trainer import Trainer
@@ -493,3 +495,13 @@ def test_metric_defined_for_too_few_samples_is_not_shared() -> None:
     shared = trainer.evaluate_shared(trainer.initial_model())
     assert (shared.own["rare"], shared.defined) == (0, {"rare": 0, "common": 10})
     assert trainer.evaluate(trainer.initial_model()).own == pytest.approx({"rare": 4711, "common": 4711})
+
+
+def test_small_training_set_beside_a_large_validation_set_causes_only_a_warning(tmp_path: Path, monkeypatch) -> None:
+    task = CustomTask(partial(nn.Linear, 4, 3), rows(count=8))
+    monkeypatch.setattr(task_loader, "load", lambda *_, **__: task)
+    study = Study("small")
+    datasets = {study.task.data: Data("synthetic")}
+
+    loaded, _ = load_site_task(study, datasets, tmp_path, None, node="node0", strict=False, history=None)
+    assert [type(note) for note in loaded.notes] == [WarningLine]
