@@ -20,6 +20,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.sdk.client import NodeApi
 from tests.archives import DATA_FILTER
+from tests.end_to_end.process.forked_command import ForkedCommand, run_forked
 
 HERE = Path(__file__).parent
 RELEASES = tuple(sorted(path.name.removesuffix(".tar.xz") for path in HERE.glob("*.tar.xz")))
@@ -65,7 +66,7 @@ class Cluster:
     def run(self, *args: str | Path, node: NodeName = "node1") -> "subprocess.CompletedProcess[str]":
         """Run a command with one node's configuration."""
         environment = {**os.environ, "P2PFL_CONFIG": str(self.folder / node / "node.toml")}
-        return subprocess.run(_command(*args), capture_output=True, text=True, env=environment, check=False)
+        return run_forked(_command(*args), env=environment)
 
     def call(self, *args: str | Path, node: NodeName = "node1") -> str:
         """Run a command that must succeed, and return its standard output."""
@@ -115,7 +116,7 @@ class Consortium(Cluster):
             processes = []
             for node in MEMBERS:
                 command = _command("run", "--config", self.folder / node / "node.toml")
-                processes.append(stack.enter_context(subprocess.Popen(command, stdout=out, stderr=out)))
+                processes.append(stack.enter_context(ForkedCommand(command, stdout=out, stderr=out)))
                 stack.callback(processes[-1].terminate)
             yield processes
 

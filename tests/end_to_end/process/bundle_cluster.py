@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from appliance.protocol.settings import Consensus
 from tests.end_to_end.process.cluster import Cluster, cli, plan
+from tests.end_to_end.process.forked_command import run_forked
 from tests.end_to_end.process.waiting import until
 
 
@@ -24,8 +25,7 @@ class BundleCluster(Cluster):
     def invoke(self, *arguments, node="node0") -> subprocess.CompletedProcess:
         """Run a command in the cluster's directory."""
         environment = {**os.environ, "P2PFL_CONFIG": str(self[node].config_path)}
-        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        return subprocess.run(cli(*arguments), cwd=self.work_dir, env=environment, text=True, check=False, **streams)
+        return run_forked(cli(*arguments), stderr=subprocess.STDOUT, cwd=self.work_dir, env=environment)
 
     def run(self, *arguments, node="node0") -> str:
         """Return the output of a command that must succeed, on one line."""

@@ -23,6 +23,7 @@ from appliance.protocol.settings import Consensus, Delivery, Envelopes, Exchange
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import Status
+from tests.end_to_end.process.forked_command import ForkedCommand
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 
@@ -82,9 +83,8 @@ class NodeProcess(local.NodeProcess):
         self._is_paused = False
         self._join_logger()
         options = () if self.has_trainer else ("--no-trainer",)
-        self.process = subprocess.Popen(
+        self.process = ForkedCommand(
             [sys.executable, "-m", self.module, "run", *options, "--config", str(self.config_path)],
-            stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             env={**os.environ, **self.environment, **(environment or {})},
@@ -184,7 +184,7 @@ class Cluster:
             config_options = [part for node in self.nodes.values() for part in ("--config", node.config_path)]
             with self.trainer_log.open("wb") as log:
                 command = [*self.trainer_command, *map(str, config_options), "--parent", str(os.getpid())]
-                self._trainer = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+                self._trainer = ForkedCommand(command, stdout=log, stderr=log)
 
     @property
     def trainer_log(self) -> Path:
