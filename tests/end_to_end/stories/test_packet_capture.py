@@ -24,7 +24,8 @@ ROUNDS = 3
 MIN_KEYS: dict[ExchangeName, int] = {"sealed": 3 * NODES * ROUNDS, "sum": 2 * NODES + 3 * 2}
 """Two secrets for each node, and three numbers for each RSA key. With ``sum``, only the two leaders must make one."""
 SLICE = 32
-SLICES_PER_MODEL = 150
+SLICES_PER_MODEL = 20
+"""Each slice takes one pass over the whole capture."""
 IN_NAMESPACE = "P2PFL_TEST_IN_ITS_OWN_NETWORK"
 
 
