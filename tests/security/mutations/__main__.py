@@ -29,11 +29,11 @@ WORKERS = 2
 
 @contextmanager
 def source_copy() -> Iterator[Path]:
-    """Yield a temporary copy of the code."""
+    """Yield a temporary copy of the code, with its bytecode: most checks take less time than compiling it."""
     with tempfile.TemporaryDirectory(prefix="mutation-") as directory:
         for part in PARTS:
             if (ROOT / part).is_dir():
-                shutil.copytree(ROOT / part, Path(directory) / part, ignore=shutil.ignore_patterns("__pycache__"))
+                shutil.copytree(ROOT / part, Path(directory) / part)
             else:
                 shutil.copy(ROOT / part, directory)
         yield Path(directory)
