@@ -1,18 +1,13 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
-# make test   the linters, the quick tests of every package, and one real cluster
-# make test-results   floors for the quality of models, counts of work, and the effect of each key of a study
-# make test-simulated   the slow tests of clusters on virtual time
-# make test-slow   the other tests of the code: real processes, the browser, attacks
-# make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
-# make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
-# make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
-# make test-lowest   the tests that depend on versions of Python and libraries, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
-# make test-newest   the same tests on the newest Python 3.14 with the newest libraries
-# make test-wheels   checks that make demo and make test need no compiler on any supported Python and processor
-# make test-install   checks that pip, without constraints.txt, keeps an installed PyTorch or downloads one
+# make test   ruff, the import contracts, the quick tests, and a real cluster that loses its leader
+# make lint   ruff, the import contracts and mypy
+# make test-slow   the other tests of CI: clusters on virtual time and on real processes, results, attacks, the browser
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, about an hour
 # make test-selinux   the packages in an emulated guest with SELinux enforcing; as root, about an hour
+# make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
+# make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
+# make test-dependencies   the lowest and the newest allowed Python and libraries, and pip's choice of wheels; needs micromamba
 # make test-release   every test that .ci/run leaves out, except the long searches; as root, for hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make generate   rewrites the pages of docs/ that are generated from the code
@@ -32,15 +27,14 @@ RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
 UPSTREAM := $(VENV)/upstream
-STORIES := tests/end_to_end/stories
-SIMULATED := tests/simulated tests/security/anonymity
-FLOWER := tests/end_to_end/flower
-# Everything but the directories that have their own targets.
-OTHER_TESTS := $(addprefix --ignore ,$(STORIES) $(FLOWER) tests/end_to_end/system tests/gpu tests/results)
-# The marks that the test targets select. test-release selects the rest.
+END_TO_END := tests/end_to_end
+# The marks that test-slow selects. test-release selects the rest.
 MARKS := not release and not nightly
+# The only places with quick tests. Collecting the others would take time.
+QUICK := $(END_TO_END)/process/test_cluster.py tests/compatibility tests/simulated/scenarios tests/unit
 # The order of sets is part of a seeded history, so the hash seed is fixed. The report has each test's duration.
-PYTEST = PYTHONHASHSEED=0 $(BIN)/python -m pytest --junitxml build/reports/$@.xml
+# $(1): the name of the report
+pytest = PYTHONHASHSEED=0 $(BIN)/python -m pytest --junitxml build/reports/$(1).xml
 # Each further worker would collect all tests again.
 TWO_WORKERS := -n 2 --dist worksteal
 KEY ?= $(P2PFL_SIGNING_KEY)
@@ -73,10 +67,9 @@ CI_PYTHON := $(PYTHONS)/ci/bin/python3.11
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
-.PHONY: setup-flower test-flower setup-fuzz test-gpu test-install test-wheels nightly lint lock rpm repo clean
-.PHONY: setup-ci setup-debian setup-history setup-guests lint-workflow test-results test-stories-parallel test-stories-alone
-.PHONY: test-release test-rest test-selinux generate test-simulated
+.PHONY: help demo docs generate lint lint-quick lint-workflow nightly lock check-wheels rpm repo clean
+.PHONY: setup setup-ci setup-debian setup-flower setup-fuzz setup-guests setup-history setup-system
+.PHONY: test test-slow test-system-smoke test-system test-selinux test-gpu test-flower test-dependencies test-release
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -88,7 +81,7 @@ setup-fuzz: $(FUZZER)
 # Everything that .ci/run needs, with the downloads in parallel.
 setup-ci: $(CI_PYTHON)
 	$(MAKE) --jobs 4 --keep-going PYTHON="$(CURDIR)/$(CI_PYTHON)" \
-		setup setup-debian setup-pythons setup-history setup-flower setup-guests $(ACTIONLINT)
+		setup setup-debian setup-history setup-flower setup-guests $(ACTIONLINT)
 	$(MAKE) $(BIN)/mkdocs
 
 $(CI_PYTHON):
@@ -154,10 +147,12 @@ docs: $(BIN)/mkdocs
 generate: $(RUNTIME)
 	for script in docs/generate_*.py; do $(BIN)/python $$script || exit 1; done
 
-lint: $(READY)
+lint-quick: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache --no-logo
+
+lint: lint-quick
 	$(BIN)/mypy
 	$(BIN)/mypy --strict packaging/rpm
 
@@ -171,38 +166,24 @@ lint-workflow: $(ACTIONLINT)
 $(UPSTREAM)/raftos: | $(READY)
 	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6
 
-test: lint
-	$(PYTEST) $(TWO_WORKERS) -m "not slow and $(MARKS)" $(OTHER_TESTS)
+test: lint-quick
+	$(call pytest,quick) $(TWO_WORKERS) -m "not slow" $(QUICK)
 
-test-results: $(READY)
-	$(PYTEST) -n 2 --dist loadscope -m "$(MARKS)" tests/results
-
-# The tests of one file may share a cluster.
-test-slow: $(READY) $(UPSTREAM)/raftos
-	$(PYTEST) -n 3 --dist loadfile -m "slow and $(MARKS)" $(OTHER_TESTS) $(addprefix --ignore ,$(SIMULATED))
-
-test-simulated: $(READY)
-	$(PYTEST) -n 2 --dist loadfile -m "slow and $(MARKS)" $(SIMULATED)
+# Tests that only compute would starve the trainers of real clusters, so they run first. The tests of one file may share
+# a cluster. Each run follows also after a failure.
+test-slow: $(READY) $(UPSTREAM)/raftos setup-flower
+	status=0; \
+	$(call pytest,slow) -n 2 --dist loadfile -m "slow and $(MARKS)" --ignore $(END_TO_END) || status=1; \
+	$(call pytest,end-to-end) -n 2 --dist loadgroup -m "slow and not alone and $(MARKS)" $(END_TO_END) --ignore $(END_TO_END)/system || status=1; \
+	$(call pytest,alone) -m "alone and $(MARKS)" $(END_TO_END)/stories || status=1; \
+	exit $$status
 
 test-gpu: $(READY)
-	$(PYTEST) -n 2 --dist worksteal -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
-
-test-stories: $(READY)
-	$(MAKE) --jobs 1 --keep-going test-stories-parallel test-stories-alone
-
-# The stories of one xdist_group share a cluster.
-test-stories-parallel: $(READY)
-	$(PYTEST) -n 2 --dist loadgroup -m "not alone and $(MARKS)" $(STORIES)
-
-test-stories-alone: $(READY)
-	$(PYTEST) -m "alone and $(MARKS)" $(STORIES)
-
-test-rest: $(FUZZER) $(UPSTREAM)/raftos
-	$(PYTEST) -n 3 --dist loadfile -m "$(MARKS)" $(OTHER_TESTS)
+	$(call pytest,gpu) $(TWO_WORKERS) -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
 test-release: export CI := true
-test-release: setup-flower
-	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-rest test-results test-stories test-flower test-system test-selinux
+test-release: $(FUZZER)
+	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-slow test-gpu test-dependencies test-system test-selinux
 
 # flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
 setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready
@@ -216,7 +197,7 @@ $(PYTHONS)/flower-%/.ready: Makefile | $(READY)
 	@touch $@
 
 test-flower: setup-flower
-	$(PYTEST) -n 2 --dist loadscope -m "$(MARKS)" $(FLOWER)
+	$(call pytest,flower) -n 2 --dist loadscope -m "not nightly" -k flower $(END_TO_END)/flower $(END_TO_END)/stories tests/results
 
 # $(1): the version of Python, which conda-forge has in its newest patch release; $(2): options of .ci/requirements.py
 define environment
@@ -228,13 +209,12 @@ define environment
 	@touch $@
 endef
 
+# $(1): the name of an environment in $(PYTHONS)
 define test_without_torch
-	$(<D)/bin/python -m pip install --quiet --root-user-action ignore --no-deps --editable .
-	$(<D)/bin/python --version
-	$(<D)/bin/python -m pytest --junitxml build/reports/$@.xml $(TWO_WORKERS) -m "$(MARKS)" --without-torch $(WITHOUT_TORCH)
+	$(PYTHONS)/$(1)/bin/python -m pip install --quiet --root-user-action ignore --no-deps --editable .
+	$(PYTHONS)/$(1)/bin/python --version
+	$(PYTHONS)/$(1)/bin/python -m pytest --junitxml build/reports/$(1).xml $(TWO_WORKERS) -m "not nightly" --without-torch $(WITHOUT_TORCH)
 endef
-
-setup-pythons: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready
 
 $(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
 	$(call environment,3.11,--lowest)
@@ -242,17 +222,13 @@ $(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
 $(PYTHONS)/newest/.ready: pyproject.toml .ci/requirements.py
 	$(call environment,3.14)
 
-test-lowest: $(PYTHONS)/lowest/.ready
-	$(test_without_torch)
-
-test-newest: $(PYTHONS)/newest/.ready
-	$(test_without_torch)
-
-test-install: $(RUNTIME)
+test-dependencies: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready check-wheels
 	$(BIN)/python .ci/check_install.py
+	$(call test_without_torch,lowest)
+	$(call test_without_torch,newest)
 
 # Resolves from the wheels' metadata, for RHEL 8's glibc.
-test-wheels: $(BIN)/uv
+check-wheels: $(BIN)/uv
 	@for machine in x86_64 aarch64; do for version in $(VERSIONS); do \
 		echo "Python $$version on $$machine"; \
 		$(BIN)/uv pip compile --quiet pyproject.toml --extra test --extra reports --constraint constraints.txt \
@@ -272,7 +248,7 @@ nightly: $(FUZZER) setup-flower
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 -m "not nightly" tests/unit
 	$(BIN)/python -m tests.security.fuzz --all --seconds 600 --at-once 2
 	$(BIN)/python -m tests.security.mutations
-	$(PYTEST) -m nightly
+	$(call pytest,nightly) -m nightly
 
 # Needs root and the packages of tests/end_to_end/system/packages.txt. Caches its builds in .system/.
 test-system: $(READY)
@@ -293,7 +269,7 @@ lock: $(FUZZER) $(BIN)/mkdocs $(BIN)/uv
 	@mv constraints.new constraints.txt
 	$(BIN)/python packaging/rpm/lock.py
 	$(BIN)/python packaging/rpm/lock.py --python 3.12
-	$(MAKE) test-wheels
+	$(MAKE) check-wheels
 
 # The bundled wheels are downloaded once, and verified against the lock file's checksums on every build.
 rpm:

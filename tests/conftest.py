@@ -20,7 +20,7 @@ pytest_plugins = ["tests.prerequisites"]
 
 SLOW = [
     Path(__file__).parent / name
-    for name in ("end_to_end", "security", "simulated/raft", "simulated/virtual", "unit/bench")
+    for name in ("end_to_end", "results", "security", "simulated/raft", "simulated/virtual", "unit/bench")
 ]
 """Tests in these directories are ``slow``, unless they are marked ``quick``."""
 
@@ -38,12 +38,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if any(map(item.path.is_relative_to, SLOW)) and not item.get_closest_marker("quick"):
-        item.add_marker(pytest.mark.slow)
-
     ci_cases = item.get_closest_marker("ci_cases")
     if ci_cases and item.callspec.id not in ci_cases.args:
         item.add_marker(pytest.mark.release)
+
+    is_outside_ci = item.get_closest_marker("release") or item.get_closest_marker("nightly")
+    is_in_slow_directory = any(map(item.path.is_relative_to, SLOW))
+    if is_outside_ci or (is_in_slow_directory and not item.get_closest_marker("quick")):
+        item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)

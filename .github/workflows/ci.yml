@@ -26,14 +26,12 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - docs lint-workflow lint test
-          - test-results test-gpu
-          - test-simulated
+          - docs lint-workflow lint
           - test-slow
-          - test-stories
-          - test-flower
-          - test-lowest test-newest test-install
           - test-system-smoke
+        include:
+          - targets: test
+            wrapper: .ci/minimal-path
     env:
       # The checkout belongs to the runner's user, and tests run git as root.
       GIT_CONFIG_COUNT: 1
@@ -48,4 +46,5 @@ jobs:
         with:
           init-shell: none
       - run: make setup-debian
-      - run: make --keep-going TORCH=cpu ${{ matrix.targets }}
+      - run: make TORCH=cpu setup
+      - run: ${{ matrix.wrapper }} make --keep-going ${{ matrix.targets }}

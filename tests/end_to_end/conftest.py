@@ -14,6 +14,12 @@ MakeCluster = Callable[[ClusterPlan], Cluster]
 _CLUSTERS = pytest.StashKey[list[Cluster]]()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Run a file's tests in one worker, because they may share a cluster. The stories have their own groups."""
+    if item.path.parent.name != "stories":
+        item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
 @pytest.fixture
 def make_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MakeCluster]:
     """A factory for clusters that are shut down after the test."""

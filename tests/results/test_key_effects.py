@@ -181,8 +181,8 @@ KEYS_IN_CI = {
     "regression": ("task.options.range", "task.options.calibrate"),
     "custom-fit": tuple(f"training.{name}" for name in Training.__struct_fields__),
     "digits": ("training.proximal", "task.options"),
-    "images": ("training.proximal", "task.options.augment"),
-    "script": ("training.proximal", "privacy.lying"),
+    "images": ("task.options.augment",),
+    "script": ("privacy.lying",),
     "flower": (),
 }
 """These tasks are slow, or of the same type as another, so their other keys are release tests."""

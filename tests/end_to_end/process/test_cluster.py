@@ -35,7 +35,6 @@ LINEAGE_KEYS = {
 }
 
 
-@pytest.mark.quick
 def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()
@@ -107,6 +106,7 @@ def _check_contract(node: NodeProcess) -> None:
     assert node.api.get("/healthz")
 
 
+@pytest.mark.quick
 def test_paused_or_killed_leader_loses_and_forks_nothing(make_cluster: MakeCluster) -> None:
     """Invariants 1, 2 and 6. When a paused leader resumes, it still believes that it is the leader."""
     cluster = make_cluster(plan(3, rounds=Rounds(interval_s=0.0, deadline_s=20.0)))

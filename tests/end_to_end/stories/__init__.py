@@ -1,4 +1,4 @@
-"""Long end-to-end scenarios on real clusters: ``make test-stories``.
+"""Long end-to-end scenarios on real clusters.
 
 They follow the documentation, the examples and the demos, and inject faults.
 """

@@ -16,8 +16,6 @@ from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
 from tests.simulated.virtual.trainer import VirtualTrainer
 
-pytestmark = pytest.mark.quick
-
 
 @on_virtual_time
 async def test_operator_rolls_back_to_earlier_model(tmp_path: Path) -> None:

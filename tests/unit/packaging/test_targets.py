@@ -1,4 +1,4 @@
-"""Every test belongs to a target of the Makefile, and each kind of test has a part in CI.
+"""Every test belongs to a target of the Makefile, and each directory except that of the GPU has a part in CI.
 
 The commands are those that ``make --dry-run`` prints, and the tests are those that pytest collects.
 """
@@ -16,8 +16,6 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 CI_TARGETS = re.findall(r"^ *step (test\S*)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-REPEATING_TARGETS = {"test-lowest", "test-newest"}
-"""These lack PyTorch, so a test that only they select may never run."""
 SYSTEM_COMMANDS = {
     ".venv/bin/python -m tests.end_to_end.system": "pytest tests/end_to_end/system -m 'not selinux'",
     ".venv/bin/python -m tests.end_to_end.system --selinux": "pytest tests/end_to_end/system -m selinux",
@@ -48,9 +46,11 @@ def parse_selection(arguments):
 def read_selections(targets):
     command = ["make", "--dry-run", *targets]
     output = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
-    for line in output.replace("\\\n", " ").splitlines():
-        _, found, arguments = SYSTEM_COMMANDS.get(line, line).partition("pytest ")
-        if found:
+    for line in output.splitlines():
+        command = SYSTEM_COMMANDS.get(line, line).partition(" || ")[0]
+        _, found, arguments = command.partition("pytest ")
+        # A test that only a run without PyTorch selects may never run.
+        if found and "--without-torch" not in arguments:
             yield parse_selection(shlex.split(arguments))
 
 
@@ -84,10 +84,11 @@ def test_every_test_has_a_target_and_every_directory_a_part_in_ci(tmp_path):
     tests = collect_tests(tmp_path)
     assert files_of(tests) == {file.relative_to(ROOT) for file in ROOT.glob("tests/**/test_*.py")}
 
-    in_ci = select(tests, set(CI_TARGETS) - REPEATING_TARGETS)
+    in_ci = select(tests, CI_TARGETS)
     in_release = select(tests, ["test-release"])
     searches = {test for test, marks in tests.items() if "nightly" in marks}
     assert tests.keys() - in_ci - in_release == searches
     assert searches <= select(tests, ["nightly"])
 
-    assert {file.parent for file in files_of(in_ci)} == {file.parent for file in files_of(tests)}
+    directories = {file.parent for file in files_of(tests)}
+    assert directories - {file.parent for file in files_of(in_ci)} == {Path("tests/gpu")}
