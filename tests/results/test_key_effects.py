@@ -259,6 +259,7 @@ def test_every_key_is_changed_or_exempt(task):
     assert keys - {change.key for change in _changes(task)} - EXEMPT_KEYS == set()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "given"), [("network", PRIVATE), ("network", SUM | {"delivery.compression": "int8"}), ("trees", SUM)]
 )

@@ -35,6 +35,7 @@ def find_shortfalls(model, folder):
     return shortfalls
 
 
+@pytest.mark.ci_cases("trees", "network")
 @pytest.mark.parametrize("model", MODELS)
 def test_model_reaches_its_floors(model, tmp_path):
     assert find_shortfalls(model, tmp_path) == []

@@ -114,6 +114,9 @@ def test_cases_cover_all_accepted_pairs():
     assert len({pair for case in CASES for pair in _pairs(case)}) == 157
 
 
+@pytest.mark.ci_cases(
+    "statistics-sum", "custom-fit-sealed-float16-median-trained", "custom-fit-8.0-sum-int8-fedadam-trained"
+)
 @pytest.mark.parametrize("case", CASES, ids=_name)
 def test_check_and_simulate_run_or_refuse_a_study(case):
     checked = run("check", write_study(case["task"], _settings(case)), *CONFIG)

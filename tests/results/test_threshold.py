@@ -37,6 +37,7 @@ def _workspace(tmp_path_factory):
         yield
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "given"), [("network", FAST), ("trees", {}), ("network", FAST | {"task.options.class_weights": [1, 2]})]
 )

@@ -59,6 +59,7 @@ def find_growth(workload: str, sites: int, counts: Counts) -> dict[str, str]:
     }
 
 
+@pytest.mark.ci_cases("small_round-5", "idle_second-5")
 @pytest.mark.parametrize(("workload", "sites"), CASES)
 def test_work_does_not_exceed_recorded_counts(workload, sites, tmp_path, pytestconfig):
     counts = run_on_virtual_time(WORKLOADS[workload](tmp_path, sites))
@@ -101,6 +102,7 @@ def check_health_at_every_tick(monkeypatch):
     monkeypatch.setattr(node, "HEALTH_CHECK_INTERVAL_S", 0.0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("waste", "workload", "kinds"),
     [

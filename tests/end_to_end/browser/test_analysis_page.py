@@ -57,6 +57,7 @@ async def test_charts_place_survival_and_ratios_on_their_axes(view):
     assert (grade - one) / (other - one) == pytest.approx(0.414 / math.log(1.6), abs=0.02)
 
 
+@pytest.mark.release
 async def test_estimates_by_site_show_withheld_sites_the_overall_estimate_and_overdispersion(browser):
     frame = patients().eval("visits = 5 * visits")
     analysis = model("poisson", ["x", "z", "y", "time"], site_estimates=True)
@@ -81,12 +82,14 @@ async def test_extreme_tables_are_text_and_fit_the_page(view):
     await view.check_accessibility([(375, "dark"), (1280, "light")])
 
 
+@pytest.mark.release
 async def test_analysis_that_failed_as_a_whole_shows_only_the_cause(view):
     await view.open("/study/failed")
     assert "fewer than 10 rows" in await view.text()
     assert await _sections(view) == ["summary", "approvals", "settings", "digests"]
 
 
+@pytest.mark.release
 async def test_front_page_shows_the_latest_analysis_and_comparison_offers_only_trainings(view):
     await view.open()
     assert await view.page.locator("#learning h1").inner_text() == "breast"

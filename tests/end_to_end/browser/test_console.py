@@ -179,12 +179,14 @@ async def test_console_shows_expected_texts_for_each_scene(console: ConsolePage,
         await expect(console.page.locator("#health")).not_to_have_class("calm")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scene", ["healthy", "disk-full", "minority", "queue"])
 async def test_console_has_no_accessibility_violation_or_horizontal_overflow(console: ConsolePage, scene: str) -> None:
     await console.show(SCENES[scene]())
     await console.check_accessibility(itertools.product((375, 1280, 1920), ("light", "dark")))
 
 
+@pytest.mark.release
 async def test_console_shows_pending_and_past_membership_changes(console: ConsolePage) -> None:
     status, fingerprint = healthy(), " ".join(["5d33"] * 10)
     command = "p2pfl-node member add fund.member.json"
@@ -199,12 +201,14 @@ async def test_console_shows_pending_and_past_membership_changes(console: Consol
     await console.check_accessibility([(375, "dark"), (1280, "light")])
 
 
+@pytest.mark.release
 async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser: Browser) -> None:
     async with open_console(browser, healthy()) as view:
         await view.show(msgspec.structs.replace(healthy(), cluster="north\u2028south\u2029east", at=time.time() + 1))
         assert "north south east" in await view.text()
 
 
+@pytest.mark.release
 async def test_page_load_transfers_at_most_120_kilobytes(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.node.api.console.KEEPALIVE_INTERVAL_S", 60)  # a slow machine would count keepalives
     async with open_console(browser, healthy(), models=1000) as view:
@@ -226,6 +230,7 @@ async def test_page_load_transfers_at_most_120_kilobytes(browser: Browser, monke
         assert 50_000 < sizes.total() <= MAX_PAGE_BYTES
 
 
+@pytest.mark.release
 async def test_status_change_appears_within_250_ms(console: ConsolePage) -> None:
     await console.show(SCENES["leader-killed"]())
     start = time.monotonic()
@@ -246,6 +251,7 @@ async def test_new_model_appears_without_reload(console: ConsolePage) -> None:
     console.node.entries = lineage()
 
 
+@pytest.mark.release
 async def test_curve_scale_spans_the_values_once_two_models_are_evaluated(browser: Browser) -> None:
     async with open_console(browser, healthy(), models=2) as view:
         low, *_, high = await view.ticks("#curve", "y")
@@ -267,12 +273,14 @@ async def test_curve_plots_monitored_metric_and_marks_best_model(browser: Browse
         assert "%" not in await view.page.inner_text(".multiples")
 
 
+@pytest.mark.release
 async def test_curve_shows_the_full_lineage(browser: Browser) -> None:
     async with open_console(browser, healthy(), models=300) as view:
         await expect(view.page.locator("#curve")).to_have_attribute("aria-valuemin", "0")
         assert await view.ticks("#curve", "x") == [0, 50, 100, 150, 200, 250]
 
 
+@pytest.mark.release
 async def test_console_reports_disconnection_and_reconnects(browser: Browser, tmp_path: Path) -> None:
     node = FakeNode()
     node.state = healthy()
@@ -299,6 +307,7 @@ async def test_console_reports_disconnection_and_reconnects(browser: Browser, tm
     await window.close()
 
 
+@pytest.mark.release
 async def test_console_treats_silent_connection_as_disconnected(
     browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,6 +321,7 @@ async def test_console_treats_silent_connection_as_disconnected(
         await expect(view.page.locator("#who")).to_have_text("node2 is the leader.")
 
 
+@pytest.mark.release
 async def test_console_shows_reason_when_node_is_unavailable_at_load(browser: Browser, tmp_path: Path) -> None:
     settings = Operator(port=free_ports())
     async with operator_api(settings, tmp_path) as api, await browser.new_context() as window:
@@ -321,6 +331,7 @@ async def test_console_shows_reason_when_node_is_unavailable_at_load(browser: Br
         await expect(page.locator("main")).to_contain_text("Node unavailable. the disk is full", use_inner_text=True)
 
 
+@pytest.mark.release
 async def test_models_are_reachable_by_keyboard(console: ConsolePage) -> None:
     await console.show(healthy())
     keyboard, curve = console.page.keyboard, console.page.locator("#curve")
@@ -345,6 +356,7 @@ async def test_html_in_fault_text_is_escaped(console: ConsolePage) -> None:
     assert await console.page.locator("img").count() == 0
 
 
+@pytest.mark.release
 async def test_demo_buttons_kill_and_restart_leader(browser: Browser) -> None:
     async with open_console(browser, healthy()) as view:
         assert await view.page.get_by_role("button").count() == 0

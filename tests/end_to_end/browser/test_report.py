@@ -84,6 +84,7 @@ async def test_report_opens_without_a_node_and_has_no_live_parts(browser: Browse
         assert await view.page.locator("#warning").count() == (name == "loans"), "only loans has not finished"
 
 
+@pytest.mark.release
 async def test_report_has_the_same_sections_as_the_console(browser: Browser, reports: Path) -> None:
     cards = ["#result", "#cohort", "#split", "#predictors", "#model", "#privacy", "#participation", "#performance"]
     cards += ["#calibration .groups", "#calibration .sites", "#forest", "#roc", "#by-class", "#digests"]
@@ -95,6 +96,7 @@ async def test_report_has_the_same_sections_as_the_console(browser: Browser, rep
             assert await report.page.text_content(card) == await console.page.text_content(card)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "cards", "facts"),
     [
@@ -114,12 +116,14 @@ async def test_first_printed_page_has_the_result(browser, reports, name, cards, 
     assert box["y"] + box["height"] <= A4_CONTENT_HEIGHT
 
 
+@pytest.mark.release
 async def test_standing_caveats_are_in_the_methods(browser, reports):
     async with open_report(browser, reports / "mortality") as view:
         assert "independent" in await view.page.inner_text("#statistics")
         assert "independent" not in await view.page.inner_text("#summary")
 
 
+@pytest.mark.release
 async def test_report_is_the_same_at_another_time_and_place(browser: Browser, reports: Path) -> None:
     async with open_report(browser, reports / "loans") as view:
         text = await view.text()
@@ -155,11 +159,13 @@ async def test_hostile_text_stays_text(browser: Browser, reports: Path) -> None:
         await view.check_accessibility([(375, "dark")])
 
 
+@pytest.mark.release
 async def test_report_has_no_accessibility_violation(browser: Browser, reports: Path) -> None:
     async with open_report(browser, reports / "mortality") as view:
         await view.check_accessibility([(375, "dark"), (1280, "light")])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["rare", "hostile", "breast"])
 async def test_printed_report_is_light_and_clips_nothing(browser: Browser, reports: Path, name: str) -> None:
     async with open_report(browser, reports / name, viewport={"width": A4_CONTENT_WIDTH, "height": 1000}) as view:

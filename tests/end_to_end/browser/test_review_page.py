@@ -74,6 +74,7 @@ async def test_page_shows_every_statement_of_the_review_in_order(view: ConsolePa
     await expect(view.page.locator("#review-readiness code")).to_have_text(f"p2pfl-node study show {name}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "facts"),
     [
@@ -90,6 +91,7 @@ async def test_undecided_study_opens_with_its_review(view: ConsolePage, name: st
     assert [fact for fact in facts if fact not in text] == []
 
 
+@pytest.mark.release
 async def test_review_is_requested_only_while_it_is_open(view: ConsolePage) -> None:
     await view.open()
     requests = []

@@ -74,6 +74,7 @@ async def test_headline_keeps_external_sites_apart_and_pooled_cards_name_them(va
         await expect(validated.page.locator(f"{card} > .title")).to_contain_text("external")
 
 
+@pytest.mark.release
 async def test_group_that_withholds_the_main_metrics_shows_its_others(browser: Browser) -> None:
     node = study_scenes.validated()
     groups = node.summaries["mortality"].groups
@@ -91,6 +92,7 @@ async def test_other_pages_show_the_internal_value(validated: ConsolePage, addre
     await expect(validated.page.locator(part)).to_contain_text(internal.estimates["auroc"].text)
 
 
+@pytest.mark.release
 async def test_calibration_plot_places_the_summary_points_on_equal_axes(validated: ConsolePage) -> None:
     await validated.open("/study/mortality")
     plot = "#calibration .groups > :nth-child(2)"
@@ -104,6 +106,7 @@ async def test_calibration_plot_places_the_summary_points_on_equal_axes(validate
     assert (x, 100 - y) == pytest.approx((scale * point.predicted, scale * point.observed), abs=0.01)
 
 
+@pytest.mark.release
 async def test_calibration_plot_spreads_the_points_of_rare_events(validated: ConsolePage) -> None:
     await validated.open("/study/rare")
     plot = "#calibration .groups > :first-child"
@@ -112,6 +115,7 @@ async def test_calibration_plot_spreads_the_points_of_rare_events(validated: Con
     assert float(median.removesuffix("%")) > 20
 
 
+@pytest.mark.release
 async def test_forest_plots_follow_the_sites_of_each_role_with_their_group(validated: ConsolePage) -> None:
     await validated.open("/study/mortality")
     names = await validated.page.locator("#forest li > :first-child").all_inner_texts()
@@ -123,6 +127,7 @@ async def test_forest_plots_follow_the_sites_of_each_role_with_their_group(valid
     await validated.check_accessibility(NARROW_AND_WIDE)
 
 
+@pytest.mark.release
 async def test_roc_curve_places_its_points_at_squared_false_positive_rates(typical: ConsolePage) -> None:
     await typical.open("/study/loans")
     points = (await typical.page.locator("#roc .series polyline").get_attribute("points")).split()
@@ -130,6 +135,7 @@ async def test_roc_curve_places_its_points_at_squared_false_positive_rates(typic
     assert (points[0], points[-1]) == ("0.0,1000.0", "1000.0,0.0")
 
 
+@pytest.mark.release
 async def test_approvals_name_each_decision_and_link_to_the_review(typical: ConsolePage) -> None:
     await typical.open("/study/loans")
     decisions = await _rows(typical, "Decision of each site")
@@ -138,6 +144,7 @@ async def test_approvals_name_each_decision_and_link_to_the_review(typical: Cons
     await expect(typical.page.locator("#review-sites")).to_contain_text("node4: it has refused")
 
 
+@pytest.mark.release
 async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause(typical: ConsolePage) -> None:
     await typical.open("/study/loans")
     curve, reading = typical.page.locator("#curve"), typical.page.locator("#reading")
@@ -155,6 +162,7 @@ async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause
     assert (await _rows(typical, "Metrics by version"))[0][:3] == ["22 (best)", "20", f"{binary(20).auroc:.6f}"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "shown", "absent"),
     [
@@ -175,6 +183,7 @@ async def test_study_page_shows_what_applies(typical: ConsolePage, name: str, sh
     assert await typical.page.locator(absent).count() == 0
 
 
+@pytest.mark.release
 async def test_study_page_explains_what_protocol_1_lacks(browser: Browser) -> None:
     node = StudiesNode()
     untimed = {"training_s": None, "transfer_s": None, "waiting_s": None}
@@ -198,6 +207,7 @@ async def test_training_rows_are_marked_only_if_they_have_noise(browser, epsilon
         assert ("noise" in heading) is is_marked
 
 
+@pytest.mark.release
 async def test_study_page_warns_of_an_outlying_site_and_sorts_by_a_column(browser: Browser) -> None:
     async with open_console(browser, scenes.SCENES["site-results"]()) as view:
         await view.open("/study/digits")
@@ -207,12 +217,14 @@ async def test_study_page_warns_of_an_outlying_site_and_sorts_by_a_column(browse
         assert [row[1] for row in rows[1:]] == ["91.0 %", "93.0 %", "94.0 %", "95.0 %"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("address", ["/study/loans", "/study/costs", "/compare?study=loans&study=private&study=costs"])
 async def test_pages_have_no_accessibility_violation_or_overflow(typical: ConsolePage, address: str) -> None:
     await typical.open(address)
     await typical.check_accessibility(NARROW_AND_WIDE)
 
 
+@pytest.mark.release
 async def test_links_back_button_and_reload_keep_the_page_and_its_position(typical: ConsolePage) -> None:
     page = typical.page
     await typical.open()
@@ -229,6 +241,7 @@ async def test_links_back_button_and_reload_keep_the_page_and_its_position(typic
     await page.wait_for_function("position => scrollY === position", arg=position)
 
 
+@pytest.mark.release
 async def test_live_update_keeps_scroll_focus_and_selection_and_loads_only_new_versions(browser: Browser) -> None:
     node = StudiesNode()
     node.put(LOANS, history(300, binary), **TRAINING)
@@ -248,6 +261,7 @@ async def test_live_update_keeps_scroll_focus_and_selection_and_loads_only_new_v
         assert max(node.lineage_reads) <= 100
 
 
+@pytest.mark.release
 async def test_page_follows_a_study_that_is_deleted_and_started_again(browser: Browser) -> None:
     node = StudiesNode()
     node.put(LOANS, history(5, binary))
@@ -267,6 +281,7 @@ async def _rows_of_values(view: ConsolePage) -> list[list[str]]:
     return await _rows(view, "Metrics by version")
 
 
+@pytest.mark.release
 async def test_failed_request_is_shown_and_retried(typical: ConsolePage) -> None:
     await typical.page.route("**/v1/curves*", lambda route: route.fulfill(body="no JSON"))
     await typical.page.goto("about:blank")
@@ -276,6 +291,7 @@ async def test_failed_request_is_shown_and_retried(typical: ConsolePage) -> None
     await expect(typical.page.locator("#curve")).to_be_visible()
 
 
+@pytest.mark.release
 async def test_hidden_tab_frees_its_connection_and_resumes_when_shown(typical: ConsolePage) -> None:
     page = typical.page
     await typical.open("/study/queued")
@@ -288,6 +304,7 @@ async def test_hidden_tab_frees_its_connection_and_resumes_when_shown(typical: C
     await typical.settle()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["constant", "zero", "diverged", "one-point", "tiny-steps"])
 async def test_degenerate_curves_have_finite_positions_and_distinct_ticks(extreme: ConsolePage, name: str) -> None:
     await extreme.open(f"/study/{name}")
@@ -308,6 +325,7 @@ async def test_text_from_peers_is_never_markup_and_never_widens_the_page(extreme
     await extreme.check_accessibility(NARROW_AND_WIDE[:1])
 
 
+@pytest.mark.release
 async def test_large_study_is_drawn_with_a_bounded_number_of_elements(browser: Browser) -> None:
     async with open_node(browser, StudiesNode()) as view:
         view.page.set_default_timeout(60_000)
@@ -320,6 +338,7 @@ async def test_large_study_is_drawn_with_a_bounded_number_of_elements(browser: B
         assert len((await view.page.locator("#curve polyline").get_attribute("points")).split()) < 2100
 
 
+@pytest.mark.release
 async def test_comparison_overlays_curves_and_lists_only_differing_settings(typical: ConsolePage) -> None:
     page = typical.page
     await typical.open("/compare?study=loans")
@@ -337,6 +356,7 @@ async def test_comparison_overlays_curves_and_lists_only_differing_settings(typi
     assert [row[:2] for row in best] == [["loans", "0.4615"], ["loans-slow", "0.6631"]]
 
 
+@pytest.mark.release
 async def test_comparison_separates_studies_that_predict_different_things(typical: ConsolePage) -> None:
     await typical.open("/compare?study=loans&study=costs&study=silent&study=gone&metric=loss")
     charts = typical.page.locator(".overlay")
@@ -346,6 +366,7 @@ async def test_comparison_separates_studies_that_predict_different_things(typica
         assert part in text
 
 
+@pytest.mark.release
 async def test_comparison_warns_if_tasks_differ_on_one_dataset(browser: Browser) -> None:
     node = StudiesNode()
     for task in ("ann", "cnn"):
@@ -366,6 +387,7 @@ async def test_comparison_of_losses_warns_only_of_class_weights(browser, change,
         assert await view.page.locator("#group-0 > .note > b").count() == warns
 
 
+@pytest.mark.release
 async def test_private_trees_show_a_curve_for_each_column(browser: Browser, tmp_path) -> None:
     study = private_sites.make_study()
     trainer = private_sites.make_trainer(study, private_sites.make_rows(5000), tmp_path)

@@ -125,6 +125,7 @@ def test_pytorch_app_with_batch_norm_runs_from_a_cache_of_the_hub(cluster, data,
     assert metrics["central"][2, "eval_acc"] > 0.5
 
 
+@pytest.mark.release
 def test_opacus_app_reports_the_largest_epsilon_of_any_site(cluster, data, tmp_path):
     metrics = run_study(cluster, "table", OPACUS, node="node3")  # the largest site, whose epsilon is the smallest
 
@@ -147,6 +148,7 @@ def test_hugging_face_app_runs_with_a_cached_model_and_a_linked_dataset(cluster,
     assert_same_metrics(metrics, read_metrics(tmp_path), "evaluate")
 
 
+@pytest.mark.release
 def test_studies_with_different_releases_of_flower_take_turns(cluster, tmp_path):
     """The long study's ServerApp runs at node0. The short study leaves that site out, or it would have to wait."""
     oldest, newest = (

@@ -87,6 +87,7 @@ class TestNumPy:
         with started(tmp_path_factory.mktemp("numpy"), (OLDEST, NEWEST, OLDEST, OLDEST)) as cluster:
             yield cluster
 
+    @pytest.mark.release
     def test_momentum_and_state_survive_the_death_of_the_leader_and_of_apps(self, cluster):
         run_config = {"case": "FedAvgM", "rounds": 4}
         start(cluster, "momentum", CASES, run_config)
@@ -105,6 +106,7 @@ class TestNumPy:
         start(cluster, name, CASES, run_config)
         assert difference_from_flower(cluster, name, CASES, run_config) < TOLERANCE
 
+    @pytest.mark.release
     def test_simulation_equals_the_cluster(self, cluster):
         (cluster.work_dir / "crashed").touch()  # otherwise one ClientApp crashes once
         start(cluster, "simulated", CASES, {"case": "FedAvgM", "rounds": 2})

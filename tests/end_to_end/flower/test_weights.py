@@ -3,6 +3,7 @@
 import shutil
 
 import numpy as np
+import pytest
 
 from appliance.common.ids import compute_digest
 from appliance.study_setup.study_file import load_study
@@ -21,6 +22,7 @@ assert open("settings.yaml").read() == "bundled"
 """
 
 
+@pytest.mark.release
 def test_recording_sees_the_pinned_file_and_names_the_option_without_it(tmp_path):
     app = shutil.copytree(CASES, tmp_path / "source")
     np.save(app / "pretrained.npy", np.array([1, 2]))

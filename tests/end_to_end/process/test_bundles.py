@@ -164,6 +164,7 @@ def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_mess
     cluster.run("study", "stop", "private")
 
 
+@pytest.mark.release
 def test_task_trains_and_exports_only_where_it_is_approved(cluster):
     cluster.run("study", "new", "task", "--template", "pytorch", "--bundle", "task-source")
     with (cluster.work_dir / "task-source" / "task_task.py").open("a") as file:

@@ -65,7 +65,7 @@ def find_kinds(node: NodeProcess) -> set[str]:
     return {problem.kind for problem in node.api.status().problems}
 
 
-@pytest.mark.ci_cases(f"True-{PROTOCOL_VERSION}")
+@pytest.mark.release
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(("is_stopped", "protocol"), [(False, PROTOCOL_VERSION), (True, PROTOCOL_VERSION), (True, 2)])
 def test_expired_leader_is_replaced_and_renewed_under_a_new_intermediate(tmp_path, monkeypatch, is_stopped, protocol):

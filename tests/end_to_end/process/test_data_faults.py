@@ -135,6 +135,7 @@ CASES = [
 ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("fault", "source", "column", "places"), CASES)
 def test_fault_is_the_only_warning(cluster, run, fault, source, column, places):
     if source == "descriptions":
@@ -154,6 +155,7 @@ def test_fault_is_the_only_warning(cluster, run, fault, source, column, places):
     assert not problems(cluster, AUTHOR) + problems(cluster, OTHER)
 
 
+@pytest.mark.release
 def test_missing_required_column_is_the_only_warning(cluster, run):
     assert not draft(run, "dropped", "table")
 

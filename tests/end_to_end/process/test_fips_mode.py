@@ -81,7 +81,7 @@ def test_trees_split_by_group_train_and_predict(cluster):
     cluster.run("backup", "node.zip")
 
 
-@pytest.mark.ci_cases("torch")
+@pytest.mark.release
 @pytest.mark.parametrize("file_format", ["torch", "onnx"])
 def test_tabular_network_split_by_group_trains_and_exports(cluster, file_format):
     name = f"network-{file_format}"
@@ -89,10 +89,12 @@ def test_tabular_network_split_by_group_trains_and_exports(cluster, file_format)
     cluster.run("model", "export", "latest", "--study", name, "--format", file_format, "--out", name)
 
 
+@pytest.mark.release
 def test_image_classifier_trains(cluster):
     train(cluster, "images", "images", SUM)
 
 
+@pytest.mark.ci_cases("ann")
 @pytest.mark.parametrize("name", ["ann", "cnn"])
 def test_digit_classifier_trains_with_sealed_updates(cluster, name):
     train(cluster, name, "digits", {"task.name": name, **SEALED})

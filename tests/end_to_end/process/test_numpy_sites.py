@@ -34,7 +34,7 @@ def cleanup() -> Iterator[ExitStack]:
         yield stack
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 def test_numpy_sites_continue_after_leader_is_killed(

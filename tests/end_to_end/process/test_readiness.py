@@ -81,6 +81,7 @@ def await_kinds(cluster, name, *kinds):
     until(lambda: seen() == kinds, f"the author sees {kinds}", within_s=90, every_s=0.3)
 
 
+@pytest.mark.release
 def test_site_without_a_column_is_warned_skipped_and_named(cluster):
     write_table(cluster, "node3", age="years")
     start(cluster, "first")
@@ -104,6 +105,7 @@ def test_site_without_a_column_is_warned_skipped_and_named(cluster):
     cluster.wait_state("exam", "finished", within_s=60)  # long before its deadline
 
 
+@pytest.mark.release
 def test_problem_of_an_analysis_follows_the_table_without_a_restart(cluster):
     write_table(cluster, "node3", sizes=("T1", "T2"))
     start(cluster, "count", task={"name": "statistics", "kind": "analysis", "options": SUMMARY})

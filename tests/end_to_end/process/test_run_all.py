@@ -14,6 +14,7 @@ from tests.end_to_end.process.cluster import cli, plan
 from tests.end_to_end.process.waiting import until
 
 
+@pytest.mark.release
 def test_run_all_runs_every_node_until_ctrl_c(tmp_path: Path) -> None:
     files = create_cluster(tmp_path / "c", plan(3, exchange="sum"))
     states = [load(file).state for file in files]

@@ -97,6 +97,7 @@ def test_script_is_killed_at_the_deadline_and_wait_says_so(cluster):
     until(lambda: not cluster.processes("train.py"), "the scripts to end")
 
 
+@pytest.mark.release
 def test_failure_in_the_first_pass_shows_its_traceback_and_check_says_how_to_apply_the_fix(cluster):
     script = new_script(cluster, "typo", arguments=["--key", "W"])
     for command in (["check"], ["simulate", "--sites", "3"]):

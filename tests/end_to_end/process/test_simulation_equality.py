@@ -131,6 +131,7 @@ def test_trees(cluster):
     compare(cluster, "trees", task=table_task(model="trees"), rounds={"last": 4})
 
 
+@pytest.mark.release
 def test_images(cluster):
     options = {"classes": ["cat", "dog"], "architecture": "squeezenet1_1", "size": 32}
     task = {"name": "image-classification", "data": "images", "options": options}
@@ -177,7 +178,7 @@ FURTHER_STUDIES = {
 }
 
 
-@pytest.mark.ci_cases("private")
+@pytest.mark.release
 @pytest.mark.parametrize("name", FURTHER_STUDIES)
 def test_further_settings(cluster, name):
     compare(cluster, name, **FURTHER_STUDIES[name])

@@ -236,6 +236,7 @@ def test_supervisor_is_single_threaded_so_that_fork_is_safe(trainer: Trainer) ->
     assert len(os.listdir(f"/proc/{trainer.process.pid}/task")) == 1
 
 
+@pytest.mark.release
 def test_hundred_forked_two_thread_trainings_all_finish() -> None:
     """PyTorch's threads don't survive a fork: so the parent must never have used any."""
     program = """

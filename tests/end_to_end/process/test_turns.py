@@ -34,6 +34,7 @@ def digits_study(name, last):
     return {"name": name, "task": {"name": "ann", "data": "digits"}, "rounds": rounds, "privacy": SHARED}
 
 
+@pytest.mark.release
 def test_built_in_studies_take_turns_and_wait_for_a_bundled_script(tmp_path):
     with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
         cluster.start()
@@ -83,6 +84,7 @@ def submit(work):
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 
 
+@pytest.mark.release
 def test_own_programs_take_turns_only_if_they_name_their_studies(tmp_path):
     def train_one(site, study):
         for work in site.work(study, first=FIRST, until_finished=True):

@@ -256,6 +256,7 @@ async def test_each_alert_fires_for_its_fault_and_none_on_healthy_cluster(
             assert "error" not in text.lower()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_alert_lasts_as_long_as_a_total_outage(tmp_path):
     # One sample per minute. All targets fail after 10 minutes, and one returns after 50 hours.

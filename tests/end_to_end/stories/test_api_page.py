@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from aiohttp import web
 
 from appliance.node.api.admin_routes import admin_routes
@@ -40,6 +41,7 @@ def _fields(section: str) -> set[str]:
     return {field for row in rows for field in re.findall(r"`(\w+)`", row)}
 
 
+@pytest.mark.release
 def test_api_page_shell_examples_run(make_cluster: MakeCluster, tmp_path: Path) -> None:
     # Slow enough that the first versions are still there when the examples ask for them.
     cluster = make_cluster(plan(3, rounds=Rounds(interval_s=3.0, deadline_s=20.0)))
@@ -58,6 +60,7 @@ def test_api_page_shell_examples_run(make_cluster: MakeCluster, tmp_path: Path) 
     until(lambda: cluster.leader() not in {None, node}, "the last example transfers leadership")
 
 
+@pytest.mark.release
 def test_api_page_python_example_runs(shared_cluster) -> None:
     node = shared_cluster["node0"]
     page = (Path(__file__).parents[3] / "docs/reference/python-api.md").read_text(encoding="utf-8")

@@ -20,6 +20,7 @@ RECORD_LEADERS = """
 """
 
 
+@pytest.mark.release
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium on the PATH")
 @pytest.mark.alone
 def test_console_shows_new_leader_within_one_second_of_election(make_cluster: MakeCluster) -> None:

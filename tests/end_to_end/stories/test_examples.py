@@ -83,7 +83,7 @@ def check_adapter(node: NodeProcess, study: str, out: Path, loss: float) -> None
     assert any(mean == pytest.approx(loss, abs=1e-4) for mean in means), (losses, loss)
 
 
-@pytest.mark.ci_cases("plain_pytorch-sum", "scikit_learn-sum")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "exchange"),
     [("plain_pytorch", "sum"), ("plain_pytorch", "sealed"), ("scikit_learn", "sum"), ("lora", "sum")],
@@ -122,6 +122,7 @@ def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
     assert "2 workers have trained on 499 samples" in trainer_output(tmp_path)
 
 
+@pytest.mark.release
 def test_sealed_example_study_finishes(shared_cluster) -> None:
     node = shared_cluster["node1"]
     command = cli("study", "start", EXAMPLES / "sealed.toml", "--config", node.config_path)
@@ -140,6 +141,7 @@ def _states(status: Status | None) -> dict[str, str]:
     return {} if status is None else {study.name: study.state for study in status.studies}
 
 
+@pytest.mark.release
 def test_compare_studies_example_runs(shared_cluster) -> None:
     node = shared_cluster["node1"]
     Node(node.config_path).resume("ann")

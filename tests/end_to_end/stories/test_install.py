@@ -113,6 +113,7 @@ def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empt
         assert "p2pfl-node, version" in run(command, "--version", cwd=empty)
 
 
+@pytest.mark.release
 def test_pip_installs_client_that_trains_without_pytorch(address: str, tmp_path: Path, empty: Path) -> None:
     """Only the client's declared dependencies and its build backend are available."""
     project = tomllib.loads((ROOT / CLIENT / "pyproject.toml").read_text())["project"]

@@ -20,6 +20,7 @@ from tests.ports import free_ports
 ROUNDS = 33
 
 
+@pytest.mark.release
 @pytest.mark.timeout(500)
 def test_private_trees_survive_the_leaders_death_within_their_budget(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

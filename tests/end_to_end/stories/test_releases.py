@@ -66,7 +66,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
         print((tmp_path / "log").read_text()[-5000:])  # shown if the test fails
 
 
-@pytest.mark.ci_cases("b76272b-killed")
+@pytest.mark.release
 def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) -> None:
     studies = cluster.studies()
     for study in json.loads(cluster.folder.with_suffix(".json").read_text())["studies"]:

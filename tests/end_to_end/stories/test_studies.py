@@ -126,6 +126,7 @@ def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
     assert len(terms) == STUDIES, "each study trained in a different term"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.release), "sum"])
 def test_site_trains_study_only_after_approval(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(3, exchange=exchange))

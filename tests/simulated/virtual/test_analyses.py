@@ -106,6 +106,7 @@ async def test_killing_the_leader_at_any_entry_changes_no_digit(tmp_path, commit
         await assert_exact(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_member_outside_the_sites_needs_no_data_and_gets_the_result(tmp_path):
     async with with_tables(tmp_path, asks=["node0"]) as cluster:
@@ -167,6 +168,7 @@ async def test_analysis_runs_between_rounds_and_keeps_their_interval(tmp_path):
         assert second - first > 29
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_training_can_be_rolled_back_after_an_analysis(tmp_path):
     async with with_tables(tmp_path, rounds=Rounds(interval_s=100.0)) as cluster:
@@ -177,7 +179,7 @@ async def test_training_can_be_rolled_back_after_an_analysis(tmp_path):
         await cluster.until(lambda: lineage(cluster, "toy")[-1].rolled_back_to == 0)
 
 
-@pytest.mark.ci_cases("is removed")
+@pytest.mark.release
 @pytest.mark.parametrize("how", ["withdraws", "is removed"])
 @on_virtual_time
 async def test_analysis_fails_rather_than_continue_without_a_site(tmp_path, how):
@@ -214,6 +216,7 @@ async def test_training_continues_if_the_stop_of_a_disagreement_is_never_committ
         await cluster.until(lambda: cluster.lineage[-1].study == "toy", within_s=30)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_error_of_the_analysis_ends_the_study(tmp_path):
     async with with_tables(tmp_path) as cluster:

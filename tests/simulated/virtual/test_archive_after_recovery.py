@@ -101,6 +101,7 @@ async def test_deletion_that_only_the_recovery_commits_is_archived(tmp_path):
             assert (await cluster[site].model("toy"))[0] == best
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_survivor_keeps_what_was_trained_after_the_recovered_log_ends(tmp_path, monkeypatch):
     async with running(tmp_path, **OPTIONS) as cluster:

@@ -33,6 +33,7 @@ def renew(cluster: Cluster, name: NodeName, authority: str = "ca") -> None:
     run_pki("install", "--config", directory / "node.toml", fresh)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_revoked_node_is_rejected_by_all_peers_until_renewed(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
@@ -99,6 +100,7 @@ async def test_ca_is_rotated_while_cluster_trains(tmp_path: Path) -> None:
         assert cluster.lineage[-1].updates == 3
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_node_joins_after_ca_rotation_under_the_same_leader(tmp_path: Path) -> None:
     """The log and the leader's election QC are signed with certificates that the new node has no reason to trust."""

@@ -41,6 +41,7 @@ def warnings(cluster: Cluster) -> dict[str, str]:
     return {node: text for node, faults in cluster.faults().items() for text in faults if text.startswith("data: ")}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_wrong_unit_is_reported_until_study_is_deleted(
@@ -60,6 +61,7 @@ async def test_wrong_unit_is_reported_until_study_is_deleted(
         await cluster.until(lambda: not warnings(cluster))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_swapped_labels_are_reported(tmp_path: Path, exchange: Literal["sum", "sealed"]) -> None:

@@ -49,6 +49,7 @@ async def test_descriptions_are_sent_only_on_demand_and_never_kept(tmp_path):
         assert not (await collect(cluster))["node1"].datasets
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_failing_silent_and_removed_members_are_told_apart(tmp_path):
     async with running(tmp_path, nodes=4) as cluster:

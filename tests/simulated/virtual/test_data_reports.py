@@ -98,6 +98,7 @@ async def test_protocol_3_trains_on_without_metrics_of_changed_site(tmp_path):
         assert "member finalize" in str(cluster["node1"].status().studies[0].notes)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_column_in_another_unit_is_reported_after_change(tmp_path):
     async with running(tmp_path, **plan(tmp_path, "sum", 4, {}, {}, {})) as cluster:
@@ -111,6 +112,7 @@ async def test_column_in_another_unit_is_reported_after_change(tmp_path):
         assert "debt" in warnings(cluster)["node2"]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_comparison_names_other_split_and_table_that_changed_between_studies(tmp_path):
     async with running(tmp_path, **plan(tmp_path, "sum", 1, {}, {}, {})) as cluster:
@@ -130,6 +132,7 @@ async def test_comparison_names_other_split_and_table_that_changed_between_studi
         assert "(data" in await compare_with("later")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_study_has_no_best_model_after_all_sites_have_edited_all_rows(tmp_path, exchange):

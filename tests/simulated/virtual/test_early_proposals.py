@@ -25,6 +25,7 @@ from tests.simulated.virtual.test_studies import wait_until_finished
 PLAN = {"nodes": 4, "privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=120.0, grace_s=0.0)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("protocol", "round_trips"), [(4, 9), (3, 11)])
 @on_virtual_time
 async def test_round_trips_of_a_small_round(tmp_path, protocol, round_trips):
@@ -68,6 +69,7 @@ async def until_entry_is_stuck(cluster):
     assert has_pending_entry(cluster, leader)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_late_sum_is_committed_in_the_same_term_and_the_next_sum_waits_for_acknowledgements(tmp_path):
     async with running(tmp_path, **PLAN) as cluster:
@@ -129,6 +131,7 @@ async def test_next_leader_drops_a_sum_that_too_few_have_stored(tmp_path):
         assert_nobody_retrained(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_model_is_not_committed_while_too_many_disks_are_full_and_that_costs_one_term(tmp_path):
     async with running(tmp_path, **PLAN) as cluster:
@@ -158,6 +161,7 @@ async def test_model_is_not_committed_while_too_many_disks_are_full_and_that_cos
         assert cluster.lineage[2].updates == 4
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_links_that_become_slow_after_the_leader_has_the_sum_cost_no_term(tmp_path):
     async with running(tmp_path, **PLAN) as cluster:

@@ -56,6 +56,7 @@ async def test_all_sites_evaluate_finished_model(tmp_path: Path, exchange: Excha
         assert_evaluated(cluster, {})
 
 
+@pytest.mark.release
 @both_exchanges
 @on_virtual_time
 async def test_evaluation_waits_for_crashed_leader_to_return(tmp_path: Path, exchange: Exchange) -> None:

@@ -210,6 +210,7 @@ def text(content: bytes) -> str:
     return b64encode(content).decode()
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_evidence_forged_with_one_members_key_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=Rounds(last=2, interval_s=0.0)) as cluster:
@@ -240,6 +241,7 @@ async def test_evidence_forged_with_one_members_key_is_rejected(tmp_path: Path) 
             verify(tmp_path, forgery, root)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "protocol", "reason"),
     [
@@ -279,6 +281,7 @@ async def test_evidence_with_versions_of_another_study_is_rejected(
         verify(tmp_path, {**first, "steps": only(first, "Demanded") + only(second, "GlobalModel")})
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_approvals_of_deleted_study_with_same_settings_are_not_exported(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=Rounds(last=1, interval_s=0.0), start=False) as cluster:

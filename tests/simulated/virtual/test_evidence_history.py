@@ -155,6 +155,7 @@ async def test_study_that_spans_a_migration_needs_both_roots(tmp_path: Path) -> 
     assert "verified: versions 0 to" in full.output
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_evidence_outlasts_renewals_and_the_ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consensus_signer, "_MAX_CERTIFICATES_PER_NODE", 2)

@@ -104,6 +104,7 @@ async def readmit(cluster, consortium):
     await cluster.run_rounds(3)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_invented_study_before_replayed_votes_is_rejected(tmp_path):
     async with running(tmp_path, start=False, **OPTIONS) as cluster:
@@ -122,7 +123,7 @@ async def test_invented_study_before_replayed_votes_is_rejected(tmp_path):
             report(file, None, trust=trust)
 
 
-@pytest.mark.ci_cases("True")
+@pytest.mark.release
 @pytest.mark.parametrize("readmits_between", [False, True])
 @on_virtual_time
 async def test_two_recoveries_by_one_member_each_need_their_file(tmp_path, readmits_between):

@@ -23,7 +23,7 @@ async def assert_others_take_over(cluster: Cluster, leader: str, within_s: float
 
 
 # A leader whose clock is slow does not notice the expiry, like one of release 0.3. With a fast one, only it does.
-@pytest.mark.ci_cases("True-0")
+@pytest.mark.release
 @pytest.mark.parametrize(("is_anchored", "skew_s"), [(False, 0), (True, 0), (False, -600), (False, 600)])
 @on_virtual_time
 async def test_expired_leader_hands_over_and_rejoins_when_renewed(tmp_path: Path, is_anchored, skew_s) -> None:

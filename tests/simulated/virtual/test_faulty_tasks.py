@@ -18,6 +18,7 @@ def faulty_task(fault: str, **options: Any) -> TaskSettings:
     return msgspec.structs.replace(TOY, options={"odd": fault, **options})
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_negative_loss_is_accepted(tmp_path: Path) -> None:
     async with running(tmp_path, task=faulty_task("negative-loss")) as cluster:
@@ -31,6 +32,7 @@ async def test_negative_loss_is_accepted(tmp_path: Path) -> None:
         await cluster.run_rounds(1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
@@ -76,6 +78,7 @@ async def test_task_faults_are_cleared_when_study_is_stopped(tmp_path: Path) -> 
         await cluster.until(lambda: not cluster.faults())
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_failure_is_not_reported_after_its_study_is_stopped(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, task=faulty_task("raises", at=[2]), rounds=Rounds(quorum=3)) as cluster:

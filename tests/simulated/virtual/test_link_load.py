@@ -44,6 +44,7 @@ def histogram_bytes(cluster):
     return 4 * round_query(parse_forest(newest_model(cluster))).size
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_histograms_of_trees_are_spread_over_the_links(tmp_path, monkeypatch):
     # Noise would change the splits, and with them the size of the histograms.
@@ -66,6 +67,7 @@ async def test_histograms_of_trees_are_spread_over_the_links(tmp_path, monkeypat
         assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "compression", "vector_bytes"),
     [(TaskSettings("toy:make_medium", code=TOY.code), "float32", 400_000), (LARGE_TOY, "int8", 350_000)],

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import pytest
 from msgspec.structs import replace
 
 from appliance.cli.model.lineage_table import describe_gaps
@@ -34,6 +35,7 @@ def allow_gaps(monkeypatch):
     monkeypatch.setattr(Invariants, "_check_study", check_with_gaps)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_old_daily_model_and_best_model_outlast_thinning(tmp_path, monkeypatch):
     reduce_limits(monkeypatch, 6, 4)

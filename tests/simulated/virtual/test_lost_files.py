@@ -35,6 +35,7 @@ async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damag
         assert cluster.find_logs("the pending update is lost", name)
 
 
+@pytest.mark.ci_cases("summed-weights")
 @pytest.mark.parametrize("part", ["header", "weights"])
 @pytest.mark.parametrize("moment", ["trained", "summed"])
 @on_virtual_time
@@ -62,6 +63,7 @@ async def test_base_model_that_is_damaged_on_the_leader_costs_seconds(tmp_path: 
         assert not cluster.find_logs("repeating training")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rollback_recovers_from_loss_of_latest_model_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:

@@ -11,6 +11,7 @@ from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("restored", [False, True])
 @on_virtual_time
 async def test_amnesia_fault_does_not_overwrite_committed_models(tmp_path: Path, restored: bool) -> None:

@@ -4,6 +4,7 @@ from pathlib import Path
 from random import Random
 
 import msgspec
+import pytest
 
 from appliance.common.ids import NodeName
 from appliance.protocol.operator_requests import SetStudyState
@@ -37,6 +38,7 @@ async def _assert_back(cluster: Cluster) -> None:
     assert all(view.state != "missing" for view in _site_views(cluster))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_crashed_and_stopped_sites_are_reported_with_distinct_reasons(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
@@ -51,6 +53,7 @@ async def test_crashed_and_stopped_sites_are_reported_with_distinct_reasons(tmp_
         await _assert_back(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_with_full_disk_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
@@ -61,6 +64,7 @@ async def test_site_with_full_disk_is_reported_missing(tmp_path: Path) -> None:
         await _assert_back(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_with_failing_task_is_reported_missing(tmp_path: Path) -> None:
     task = msgspec.structs.replace(TOY, options={"odd": "raises", "at": [3]})
@@ -69,6 +73,7 @@ async def test_site_with_failing_task_is_reported_missing(tmp_path: Path) -> Non
         await _assert_missing(cluster, "its task failed")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_outside_training_hours_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, start=False) as cluster:
@@ -78,6 +83,7 @@ async def test_site_outside_training_hours_is_reported_missing(tmp_path: Path) -
         await _assert_missing(cluster, "outside its training hours")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_that_requires_privacy_budget_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, start=False) as cluster:
@@ -126,6 +132,7 @@ async def test_site_without_approval_is_reported_missing(tmp_path: Path) -> None
         assert _site_views(cluster) == {SiteView("missing", "it has refused the study")}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_all_nodes_name_straggler_while_round_is_open(tmp_path: Path) -> None:
     def training_s(random: Random, name: NodeName) -> float:

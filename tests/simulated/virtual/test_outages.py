@@ -47,7 +47,7 @@ async def test_site_that_returns_within_its_grace_period_is_in_the_round(tmp_pat
         assert [model.updates for model in cluster.lineage[1:4]] == [4, 4, 4]
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @EXCHANGES
 @on_virtual_time
 async def test_site_that_stays_down_delays_one_round_also_under_a_new_leader(tmp_path, exchange):
@@ -66,6 +66,7 @@ async def test_site_that_stays_down_delays_one_round_also_under_a_new_leader(tmp
         assert max(model.duration_s for model in later) < GRACE_S / 2
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_without_a_grace_period_no_round_waits(tmp_path):
     async with cluster_of_four(tmp_path, "sum", grace_s=0.0) as cluster:
@@ -75,6 +76,7 @@ async def test_without_a_grace_period_no_round_waits(tmp_path):
         assert cluster.lineage[2].duration_s < TRAINING_S + 6
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_leader_names_the_site_that_it_waits_for(tmp_path):
     async with cluster_of_four(tmp_path, "sum") as cluster:
@@ -83,6 +85,7 @@ async def test_leader_names_the_site_that_it_waits_for(tmp_path):
         assert any(f"waits for {site} to return" in wait.reason for wait in cluster[cluster.leader].status().waiting)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_trainer_has_a_grace_period_again_once_it_has_been_back(tmp_path):
     async with cluster_of_four(tmp_path, "sum") as cluster:
@@ -100,6 +103,7 @@ async def test_trainer_has_a_grace_period_again_once_it_has_been_back(tmp_path):
         assert cluster.lineage[round_].updates == 4
 
 
+@pytest.mark.release
 @EXCHANGES
 @on_virtual_time
 async def test_round_ends_without_a_hung_site_although_no_leader_stays_for_a_deadline(tmp_path, exchange):

@@ -58,6 +58,7 @@ async def test_outbound_only_sites_switch_relay_when_it_crashes_mid_round(tmp_pa
             await cluster.until(lambda: cluster.lineage[-1].updates == 5)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_node_reports_timeouts_if_all_sites_are_outbound_only(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
@@ -70,7 +71,7 @@ async def test_node_reports_timeouts_if_all_sites_are_outbound_only(tmp_path: Pa
         await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 3)
 
 
-@pytest.mark.ci_cases("3")
+@pytest.mark.release
 @pytest.mark.parametrize("nodes", [3, 5, 7])
 @on_virtual_time
 async def test_crashed_leader_is_replaced_immediately_in_one_election(tmp_path: Path, nodes: int) -> None:
@@ -101,6 +102,7 @@ async def test_reset_of_all_connections_causes_no_election(tmp_path: Path) -> No
         assert cluster.lineage[-1].updates == 5
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_connections_never_hit_firewall_idle_timeout(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SPACED, consensus=Consensus()) as cluster:

@@ -96,6 +96,7 @@ async def test_late_site_is_a_problem_until_it_takes_part(tmp_path: Path, privac
         assert b'p2pfl_site_left_out{site="node3",study="toy"} 0.0' in render_metrics(cluster["node0"], tmp_path)
 
 
+@pytest.mark.release
 @exchanges
 @on_virtual_time
 async def test_finished_study_shows_the_site_that_never_trained(tmp_path: Path, privacy: Privacy) -> None:
@@ -128,6 +129,7 @@ async def test_site_that_is_up_only_between_rounds_is_a_problem(tmp_path: Path) 
         await cluster.until(lambda: not cluster["node0"].status().problems, within_s=5)
 
 
+@pytest.mark.release
 @exchanges
 @on_virtual_time
 async def test_refusal_is_shown_as_such_and_is_no_problem(tmp_path: Path, privacy: Privacy) -> None:
@@ -144,6 +146,7 @@ async def test_refusal_is_shown_as_such_and_is_no_problem(tmp_path: Path, privac
         await assert_evidence_agrees(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_only_named_sites_count_and_validation_site_evaluates(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=replace(THREE_ROUNDS, last=1)) as cluster:
@@ -180,6 +183,7 @@ async def test_new_member_counts_from_its_approval_and_removal_changes_no_count(
         await assert_evidence_agrees(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rejected_sealed_update_credits_no_site(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=replace(THREE_ROUNDS, last=1)) as cluster:

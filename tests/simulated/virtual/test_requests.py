@@ -50,6 +50,7 @@ async def follower(cluster: Cluster) -> NodeName:
     return next(name for name in sorted(cluster.up) if name != leader)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_requests_apply_exactly_once_despite_leader_crash(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:
@@ -115,6 +116,7 @@ async def test_membership_changes_apply_exactly_once_despite_leader_crash(tmp_pa
             await submit_request(cluster, requester, RemoveMember("node9"))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_can_withdraw_removal_request(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4) as cluster:
@@ -139,6 +141,7 @@ async def test_leader_can_remove_itself(tmp_path: Path) -> None:
             await submit_request(cluster, leader, SetStudyState("toy", "pause"))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_request_fails_and_has_no_effect_without_leader(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:

@@ -81,6 +81,7 @@ async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, pro
         assert (cluster.lineage[count].updates, cluster.lineage[count].absent) == (3 + returns, {})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("check", ["cohort", "entry"])
 @on_virtual_time
 async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monkeypatch, check):
@@ -127,7 +128,7 @@ async def test_analysis_that_began_after_the_backup_continues(tmp_path, restores
         await analyses.assert_exact(cluster)
 
 
-@pytest.mark.ci_cases("3-sum")
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @pytest.mark.parametrize("protocol", [2, 3])
 @on_virtual_time
@@ -142,6 +143,7 @@ async def test_new_round_lists_demoted_site_as_absent_from_protocol_3(tmp_path, 
         await cluster.until(lambda: cluster.lineage[-1].updates == 4)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_restored", [False, True])
 @on_virtual_time
 async def test_quorum_of_all_sites_keeps_a_leader_from_omitting_one(tmp_path, monkeypatch, is_restored):

@@ -34,6 +34,7 @@ def claim_rows(cluster):
         site_faults.claim_metrics(cluster, name, lambda _, rows=rows: count(*rows))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_summary_keeps_the_external_site_apart_and_names_the_missing_ones(tmp_path):
     async with running(tmp_path, nodes=5, rounds=ONE_ROUND, start=False) as cluster:
@@ -118,6 +119,7 @@ async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_pat
     assert (alone.metrics, alone.groups[0].events, alone.groups[0].rows) == ({}, None, 48)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rounds_that_a_rollback_discarded_did_not_train_the_model(tmp_path):
     """Round 3 ruins the model. The sites vote for a rollback, and all later models improve."""
@@ -141,6 +143,7 @@ async def test_rounds_that_a_rollback_discarded_did_not_train_the_model(tmp_path
     assert "rollback" in limit
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_protocol_3_records_no_scores_and_rejects_the_key(tmp_path):
     async with running(tmp_path, nodes=4, protocol=3, rounds=ONE_ROUND) as cluster:
@@ -157,6 +160,7 @@ async def test_protocol_3_records_no_scores_and_rejects_the_key(tmp_path):
     assert (group.estimates["auroc"].method, group.calibration) == ("Hanley-McNeil", [])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_that_can_not_advance_names_the_site(tmp_path):
     async with running(tmp_path, nodes=3, rounds=ONE_ROUND) as cluster:

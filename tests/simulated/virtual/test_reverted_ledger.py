@@ -37,7 +37,7 @@ def revert(cluster, node, snapshot=None):
     cluster[node]._services.trainer.restart()
 
 
-@pytest.mark.ci_cases("validation only")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "settings", [{"exchange": "sealed"}, {"validation_only": ("node3",)}], ids=["sealed", "validation only"]
 )

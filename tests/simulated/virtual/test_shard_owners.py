@@ -58,7 +58,7 @@ async def test_sites_that_accept_no_connections_contribute_but_own_no_shard(tmp_
         assert owners(cluster) == ("node3", "node4")
 
 
-@pytest.mark.ci_cases("True-masked")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["masked", "sum"])
 @pytest.mark.parametrize("is_leader", [False, True])
 @on_virtual_time
@@ -78,7 +78,7 @@ async def test_round_completes_without_owner_that_dies(tmp_path, kind, is_leader
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.ci_cases("sum-one-5")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "victims", "updates"),
     [("masked", "all", 4), ("masked", "one", 5), ("sum", "all", 5), ("sum", "one", 5)],
@@ -169,7 +169,7 @@ async def test_masked_update_is_served_only_for_the_verified_cohort_and_only_to_
                 await size(reader, other)
 
 
-@pytest.mark.ci_cases("wrong size")
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ["wrong bytes", "wrong size", "never ready", "slow"])
 @on_virtual_time
 async def test_node_gets_the_model_despite_a_faulty_source(tmp_path, fault):

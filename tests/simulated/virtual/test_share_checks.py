@@ -65,7 +65,7 @@ def test_sites_of_any_size_with_another_case_mix_get_no_finding():
         assert not list(compare_values("x", ["a", "b"], [own, rows - own], [3000, 7000]))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_simulated_trees_tell_only_the_faulty_site(tmp_path):
     study = Study("s", task=TREES, rounds=Rounds(last=4), privacy=Privacy("sum"))
     simulation = Simulation(study, write_sites(tmp_path, *FAULTS), tmp_path)
@@ -74,7 +74,7 @@ def test_simulated_trees_tell_only_the_faulty_site(tmp_path):
     assert found == [set(), set(), {*FAULTS}]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @on_virtual_time
 async def test_trees_compare_changed_data_again_also_after_a_restart(tmp_path):
     rounds = Rounds(last=60, interval_s=5.0, quorum=3)
@@ -92,7 +92,7 @@ async def test_trees_compare_changed_data_again_also_after_a_restart(tmp_path):
         assert "sex" not in warnings(cluster)["node2"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @on_virtual_time
 async def test_analysis_warns_in_the_status_of_the_faulty_site_until_a_later_one_passes(tmp_path):
     options = COLUMNS | {"analyses": [{"method": "count", "by": "sex"}]}

@@ -144,6 +144,7 @@ async def test_abandoned_round_ends_its_transfers_and_frees_its_files(tmp_path, 
         assert not cluster.faults()
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_node_names_its_size_limit_once_a_server_optimizer_outgrows_it(tmp_path):
     async with slow_cluster(tmp_path, start=False, aggregation=Aggregation("fedadam")) as cluster:
@@ -198,6 +199,7 @@ async def test_node_catches_up_from_several_members_at_once(tmp_path, seal):
         assert len(cluster["node4"].status().network.bytes_received) == 4
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_every_node_shows_each_sites_transfer(tmp_path):
     async with slow_cluster(tmp_path) as cluster:

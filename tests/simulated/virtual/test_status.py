@@ -5,6 +5,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
@@ -35,6 +36,7 @@ async def test_status_never_shows_pending_update_and_its_training_together(tmp_p
         assert not any(shown)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_aggregation_fault_is_cleared_by_next_committed_round(tmp_path: Path) -> None:
     """This includes nodes that do not lead, and so do not aggregate again."""
@@ -50,6 +52,7 @@ async def test_aggregation_fault_is_cleared_by_next_committed_round(tmp_path: Pa
 HOURLY = replace(BACK_TO_BACK_ROUNDS, interval_s=3600.0)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_restarted_node_is_shown_as_up_before_next_round(tmp_path: Path) -> None:
     """The next round may be hours away, and a rolling restart waits for this status."""
@@ -85,6 +88,7 @@ async def test_trainer_availability_is_shown_before_next_round(tmp_path: Path) -
         await cluster.until(lambda: seen() == {"is waiting for the next round"}, within_s=10)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_erased_state_is_attributed_to_affected_node(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=5) as cluster:
@@ -106,6 +110,7 @@ async def test_erased_state_is_attributed_to_affected_node(tmp_path: Path) -> No
         assert other not in problem.todo
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_clock_skew_is_reported_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:
@@ -118,6 +123,7 @@ async def test_clock_skew_is_reported_on_all_nodes(tmp_path: Path) -> None:
             assert "3 h 0 min ahead" in problem.what
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_cluster_name_mismatch_is_reported_on_all_nodes(tmp_path: Path) -> None:
     """To consensus, that node looks like one with a broken network."""
@@ -134,6 +140,7 @@ async def test_cluster_name_mismatch_is_reported_on_all_nodes(tmp_path: Path) ->
             assert "cluster name typo" in problems["cluster-name"].what
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_event_history_is_shown_on_all_nodes(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:

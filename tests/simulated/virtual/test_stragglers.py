@@ -57,6 +57,7 @@ async def test_lagging_node_fetches_no_model_that_it_would_not_retain(tmp_path: 
         assert all(SLOW in names for names in authors(cluster, rejoined_at + 1))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_late_update_is_rejected_and_node_continues(tmp_path: Path) -> None:
     """Training ends just before the deadline, so the update is sent at about the time that the round closes."""

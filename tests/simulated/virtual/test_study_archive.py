@@ -88,6 +88,7 @@ def archived_models(cluster, site):
     return [*(cluster.state_dirs[site] / "archive").glob("*/*.safetensors")]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_other_sites_keep_best_model_and_evidence_until_their_operator_removes_them(tmp_path):
     async with consortium(tmp_path) as cluster:
@@ -160,6 +161,7 @@ async def test_node_that_crashes_at_any_write_while_it_learns_of_the_deletion_ke
         assert bool(cluster.find_logs("requesting a consensus snapshot", "node3")) == (compact_after == 4)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_node_that_lacks_the_best_model_keeps_those_that_it_has_and_says_so(tmp_path):
     async with consortium(tmp_path, Rounds(interval_s=1.0, grace_s=0.0)) as cluster:
@@ -212,6 +214,7 @@ async def test_result_of_deleted_analysis_is_kept_without_hard_links(tmp_path, m
             await cluster["node1"].model("stats")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_deletion_from_before_the_upgrade_stays_final(tmp_path):
     async with consortium(tmp_path) as cluster:

@@ -29,6 +29,7 @@ async def reported_by_all(cluster: Cluster, kind: str) -> list[ProblemView]:
     raise AssertionError([node.status().problems for node in cluster.up.values()])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("privacy", [Privacy(), SHARED], ids=["sealed", "sum"])
 @on_virtual_time
 async def test_stall_names_site_that_never_finishes(tmp_path: Path, privacy: Privacy) -> None:
@@ -43,6 +44,7 @@ async def test_stall_names_site_that_never_finishes(tmp_path: Path, privacy: Pri
         await cluster.until(lambda: not problems(cluster, "study-stalled"))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_passed_over_study_is_reported_and_queued_study_is_not(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=replace(ROUNDS, last=1)) as cluster:
@@ -57,6 +59,7 @@ async def test_passed_over_study_is_reported_and_queued_study_is_not(tmp_path: P
         }
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_missing_cohort_member_is_named_and_leader_is_not_replaced(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, protocol=2, privacy=SHARED, rounds=ROUNDS) as cluster:
@@ -101,6 +104,7 @@ async def test_repeated_model_is_reported_in_protocol_1(tmp_path: Path) -> None:
         assert {each.command for each in found} == {"p2pfl-node member finalize"}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_vote_of_sites_without_an_auroc_names_the_loss(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, protocol=2, rounds=replace(ROUNDS, last=1)) as cluster:

@@ -63,6 +63,7 @@ async def test_study_gives_same_models_after_other_studies_and_a_pause(tmp_path,
         assert cluster["node0"].status().study_round is None
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rollback_and_invalid_sum_use_up_no_round_number(tmp_path):
     async with running(tmp_path, nodes=3, rounds=ONE_ROUND) as cluster:
@@ -129,6 +130,7 @@ async def test_study_with_too_few_rows_ends_and_says_so(tmp_path, exchange, prot
         assert "too few" not in evaluated.text
 
 
+@pytest.mark.ci_cases("sealed-mean-1")
 @pytest.mark.parametrize(
     ("exchange", "strategy", "protocol"),
     [("sealed", "mean", 2), ("sealed", "fedadam", 2), ("sum", "mean", 2), ("sum", "fedadam", 2), ("sealed", "mean", 1)],

@@ -44,6 +44,7 @@ def trained(cluster, name):
     return [model for model in cluster.lineage if model.study == name and model.updates]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_only_the_named_sites_train_and_all_members_store_the_models(tmp_path, exchange):
@@ -93,6 +94,7 @@ async def test_only_its_sites_control_a_study(tmp_path):
         await until_finished(cluster, "four")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_approving_a_finished_study_gives_no_control(tmp_path):
     async with idle_cluster(tmp_path, nodes=4, start=False) as cluster:
@@ -123,6 +125,7 @@ async def test_private_study_that_yields_spends_no_budget_on_its_interrupted_rou
         assert not list(cluster.state_dirs["node0"].glob("trainer/checkpoint/private-*"))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_member_can_leave_and_the_quorum_stays(tmp_path):
     """A majority of the remaining three sites would be two."""

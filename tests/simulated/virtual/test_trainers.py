@@ -25,6 +25,7 @@ def _fail(_: Study) -> NoReturn:
     raise OperatorError("this site has no data")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_leader_without_trainer_keeps_leading_and_is_reported_missing(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:

@@ -56,6 +56,7 @@ async def test_trial_gives_way_once_a_study_is_approved_and_returns_only_if_resu
         await cluster.until(lambda: len(lineage(cluster, "toy")) > versions)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_trial_completes_its_committed_sum_before_it_gives_way(tmp_path):
     async with running(tmp_path, nodes=4, trial=True, **SETTINGS) as cluster:
@@ -103,6 +104,7 @@ async def test_trial_is_rejected_under_protocol_1(tmp_path):
             await start(cluster, "node0", replace(toy_study("other"), trial=True))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("idle_s", [1, 30])
 @on_virtual_time
 async def test_trial_of_init_has_its_next_model_within_ten_seconds_of_the_leaders_crash(tmp_path, idle_s):
@@ -117,6 +119,7 @@ async def test_trial_of_init_has_its_next_model_within_ten_seconds_of_the_leader
         await cluster.until(lambda: view(cluster, "toy", survivor).trained_rounds > rounds, within_s=10)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_every_node_shows_what_remains_of_a_grace_period(tmp_path):
     settings = {"rounds": Rounds(interval_s=10.0, grace_s=40.0), "privacy": default_privacy(5)}
@@ -134,6 +137,7 @@ async def test_every_node_shows_what_remains_of_a_grace_period(tmp_path):
         assert [view(cluster, "toy", name).grace_left_s for name in cluster.up] == [{}] * 4
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_that_missed_a_round_has_a_grace_period_again_once_it_was_back(tmp_path):
     settings = {"rounds": Rounds(interval_s=30.0, grace_s=20.0), "privacy": default_privacy(5)}
@@ -168,6 +172,7 @@ async def delay_trial_at_leader(cluster, load_s=5.0):
     return leader
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("at_leader", "load_s"), [(False, 5.0), (True, 20.0)], ids=["the copy is first", "a follower starts the trial"]
 )
@@ -199,6 +204,7 @@ async def test_trial_is_skipped_if_it_would_delay_another_study(tmp_path, reason
         assert not cluster.faults()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("copies", [[], ["copy"]], ids=["alone", "beside a copy"])
 @on_virtual_time
 async def test_node_that_catches_up_before_its_model_is_ready_skips_a_deleted_trial(tmp_path, copies):

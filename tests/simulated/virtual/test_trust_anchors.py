@@ -100,6 +100,7 @@ async def test_one_member_cannot_take_the_cluster_over(tmp_path: Path) -> None:
         assert any(fault.startswith("trust anchor") for fault in cluster.faults()["node3"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("compact_after", [8, 4096])
 @on_virtual_time
 async def test_majority_admits_a_node_after_keys_and_addresses_have_changed(tmp_path: Path, compact_after: int) -> None:
@@ -238,6 +239,7 @@ async def test_restored_node_signs_nothing_until_it_is_a_learner(tmp_path: Path,
         assert (cluster.lineage[-1].updates, cluster.faults()) == (4, {})
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_survivors_keep_their_anchors_through_a_recovery(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, protocol=2, start=False) as cluster:
@@ -270,6 +272,7 @@ async def test_survivors_keep_their_anchors_through_a_recovery(tmp_path: Path) -
         assert consortium.export("node0").fingerprint != fingerprint
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_member_of_a_shared_ca_changes_its_address(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, protocol=2) as cluster:
@@ -283,6 +286,7 @@ async def test_member_of_a_shared_ca_changes_its_address(tmp_path: Path) -> None
         assert {name: faults[0].partition(":")[0] for name, faults in cluster.faults().items()} == {"node1": "address"}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_one_of_two_nodes_rejoins_after_a_restore_but_two_restored_ones_elect_nobody(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=2, protocol=2) as cluster:
@@ -308,6 +312,7 @@ async def test_one_of_two_nodes_rejoins_after_a_restore_but_two_restored_ones_el
         assert all(any(fault.startswith("restore") for fault in cluster.faults()[name]) for name in cluster.configs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_restored", [False, True])
 @on_virtual_time
 async def test_node_that_joins_with_an_export_rejects_no_entry(tmp_path: Path, is_restored: bool) -> None:

@@ -53,6 +53,7 @@ def digests(cluster, study):
     return [model.digest for model in lineage(cluster, study)]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_short_study_at_other_sites_does_not_wait_for_a_long_one(tmp_path):
     async with running(tmp_path, nodes=4) as cluster:
@@ -69,6 +70,7 @@ async def test_short_study_at_other_sites_does_not_wait_for_a_long_one(tmp_path)
         assert cluster["node0"]._services.trainer.loads.count("long") == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 def test_studies_give_the_same_models_with_turns_as_alone(tmp_path, exchange):
     studies = [
@@ -94,6 +96,7 @@ def test_studies_give_the_same_models_with_turns_as_alone(tmp_path, exchange):
     assert results[True] == results[False]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("interval_s", [0.0, 3.0])
 @on_virtual_time
 async def test_switching_takes_at_most_a_tenth_of_the_time_and_discards_no_work(tmp_path, interval_s):
@@ -115,6 +118,7 @@ async def test_switching_takes_at_most_a_tenth_of_the_time_and_discards_no_work(
         assert len(set(work)) == len(work)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_uses_the_interval_of_another_which_keeps_its_pace(tmp_path):
     async with running(tmp_path, nodes=3) as cluster:
@@ -133,6 +137,7 @@ async def test_study_uses_the_interval_of_another_which_keeps_its_pace(tmp_path)
         assert not cluster["node0"].status().problems
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_waiting_for_a_slow_turn_is_no_stall(tmp_path):
     async with running(tmp_path, nodes=3, training_s=lambda *_: 0.5) as cluster:
@@ -149,6 +154,7 @@ async def test_waiting_for_a_slow_turn_is_no_stall(tmp_path):
         assert view(cluster, "node2", "slow").left_s is None
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_to_pause(tmp_path):
     async with running(tmp_path, nodes=4, start=False) as cluster:
@@ -187,6 +193,7 @@ async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_t
         assert interrupted == []
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_program_that_names_no_study_gets_one_study_after_the_other(tmp_path):
     async with running(tmp_path, nodes=3) as cluster:
@@ -204,6 +211,7 @@ async def test_program_that_names_no_study_gets_one_study_after_the_other(tmp_pa
         assert [name for name in turns(cluster, since) if name != "toy"] == ["a", "b"]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_sealed_studies_with_compression_do_not_alternate(tmp_path):
     async with running(tmp_path, nodes=3) as cluster:
@@ -252,6 +260,7 @@ async def test_rollback_names_its_study_and_interrupts_no_other(tmp_path):
         assert all(model.updates == 3 for model in lineage(cluster, "b")[1:])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rollback_does_not_wait_for_a_round_that_lacks_its_sites(tmp_path):
     async with running(tmp_path, nodes=4) as cluster:
@@ -265,6 +274,7 @@ async def test_rollback_does_not_wait_for_a_round_that_lacks_its_sites(tmp_path)
         assert lineage(cluster, "a")[-1].rolled_back_to == 0
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_private_studies_do_not_compete_for_the_budget_of_a_dataset(tmp_path):
     async with running(tmp_path, nodes=3, start=False) as cluster:
@@ -283,6 +293,7 @@ async def test_private_studies_do_not_compete_for_the_budget_of_a_dataset(tmp_pa
         assert turns(cluster).count("a") == 1
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_returns_soon_after_a_long_outage_of_its_trainer(tmp_path):
     async with running(tmp_path, nodes=4) as cluster:
@@ -299,6 +310,7 @@ async def test_study_returns_soon_after_a_long_outage_of_its_trainer(tmp_path):
         await cluster.until(lambda: len(lineage(cluster, "a")) > trained, within_s=80)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_round_after_the_interval_of_another_study_is_not_overdue(tmp_path):
     async with running(tmp_path, nodes=3, training_s=lambda *_: 8.0) as cluster:

@@ -77,6 +77,7 @@ async def test_update_survives_a_pause_another_study_an_export_and_a_crash(tmp_p
         assert not cluster.faults()
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_refusal_and_deletion_remove_the_update_but_not_the_record_of_its_rows(tmp_path):
     async with consortium(tmp_path, 3) as (cluster, _):
@@ -102,6 +103,7 @@ async def test_rounds_that_outlast_their_deadline_are_not_trained_twice(tmp_path
         await cluster.until(lambda: is_finished(cluster, "a", "b"), 135)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_round_that_needs_two_nights_ends_beside_a_daily_study(tmp_path):
     async with consortium(tmp_path) as (cluster, _):
@@ -134,7 +136,7 @@ async def test_site_that_loads_slowly_takes_part_in_every_turn(tmp_path):
         assert not any(model.absent for model in cluster.lineage if model.version > 1)
 
 
-@pytest.mark.ci_cases("sum-40-4")
+@pytest.mark.release
 @pytest.mark.parametrize(("exchange", "load_s", "updates"), [("sum", 40, 4), ("sealed", 40, 4), ("sum", 1000, 3)])
 @on_virtual_time
 async def test_round_after_another_study_waits_for_a_load_up_to_a_limit(tmp_path, exchange, load_s, updates):
@@ -177,6 +179,7 @@ async def test_site_that_starts_another_study_misses_no_round(tmp_path):
         assert states(cluster)["model"].lineage.head.updates == 4
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_begins_although_the_node_that_started_it_has_died(tmp_path):
     async with consortium(tmp_path, asking=NODES) as (cluster, _):
@@ -187,6 +190,7 @@ async def test_study_begins_although_the_node_that_started_it_has_died(tmp_path)
         await cluster.until(lambda: is_finished(cluster, "model"), 50)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_restored_node_follows_a_leader_that_joined_five_changes_after_its_backup(tmp_path):
     async with consortium(tmp_path, spare=3) as (cluster, anchors):

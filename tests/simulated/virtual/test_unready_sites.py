@@ -1,5 +1,7 @@
 """An analysis with a site whose dry run has failed."""
 
+import pytest
+
 from appliance.sdk.review.builder import build_review
 from appliance.site.dry_runs import DryRunResult
 from tests.simulated.virtual.analyses import analysis
@@ -9,6 +11,7 @@ from tests.simulated.virtual.test_analyses import assert_exact, sums, with_table
 from tests.simulated.virtual.test_studies import wait_until_finished
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_analysis_names_an_unready_site_until_its_dry_run_passes(tmp_path):
     async with with_tables(tmp_path, asks=["node3"]) as cluster:

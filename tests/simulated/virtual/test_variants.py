@@ -172,6 +172,7 @@ async def test_approval_covers_only_its_number_of_variants_from_the_same_propose
         assert restored.by_name["two"].is_variant
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_variant_never_sums_without_a_site_that_is_down_or_has_withdrawn(tmp_path, exchange):
@@ -197,6 +198,7 @@ async def test_variant_never_sums_without_a_site_that_is_down_or_has_withdrawn(t
         assert {model.updates for model in trained(cluster, "one")} == {4}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_that_missed_a_round_of_the_original_approves_no_variant(tmp_path):
     async with consortium(tmp_path) as cluster:
@@ -219,6 +221,7 @@ async def test_site_that_missed_a_round_of_the_original_approves_no_variant(tmp_
             await submit_request(cluster, "node3", claim)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_variant_waits_until_its_original_has_finished(tmp_path):
     async with consortium(tmp_path) as cluster:
@@ -241,6 +244,7 @@ async def test_variant_waits_until_its_original_has_finished(tmp_path):
         await until_finished(cluster, "started")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_restore_does_not_start_a_deleted_proposal(tmp_path):
     async with consortium(tmp_path) as cluster:
@@ -261,6 +265,7 @@ async def test_restore_does_not_start_a_deleted_proposal(tmp_path):
         await until_finished(cluster, "one")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_variant_needs_the_same_model_behind_initial(tmp_path):
     async with consortium(tmp_path) as cluster:

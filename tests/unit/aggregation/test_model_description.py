@@ -139,7 +139,7 @@ def test_other_programs_metadata_is_no_description():
     assert read_description(serialize_arrays({"w": np.zeros(2, "f4")}, {DESCRIPTION_KEY: "1"})) is None
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_description_of_many_tensors_fits_in_a_header():
     model = ProgramModel({str(index): np.zeros(()) for index in range(20_000)}).initial_model(b"")
     assert len(parse_model(model, read_network_layout(model))) == 20_000

@@ -91,7 +91,7 @@ def test_host_that_the_others_cannot_reach_is_rejected(tmp_path: Path, host: str
     assert host in result.output
 
 
-@pytest.mark.ci_cases("name")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "program",
     [[Path(sys.executable).with_name("p2pfl-node")], [sys.executable, "-m", "p2pfl_node"]],

@@ -118,6 +118,7 @@ def test_check_at_a_site_outside_the_analysis_reads_no_data(check):
     assert check(STATISTICS.replace("weight", "height").replace("[task]", sites)).exit_code == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("parts", [1, 3])
 def test_simulated_example_equals_the_pooled_correlations(tmp_path, parts):
     tables = [write_table(tmp_path / f"{n}.csv", part) for n, part in enumerate(np.array_split(VALUES, parts))]
@@ -129,6 +130,7 @@ def test_simulated_example_equals_the_pooled_correlations(tmp_path, parts):
     np.testing.assert_allclose([columns[name] for name in columns["variable"]], np.corrcoef(VALUES.T), rtol=1e-12)
 
 
+@pytest.mark.release
 def test_simulation_with_too_few_rows_fails(tmp_path):
     result = run("simulate", EXAMPLE, "--code", EXAMPLES, "--data", write_table(tmp_path / "t.csv", VALUES[:20]))
     assert result.exit_code == 1

@@ -40,6 +40,7 @@ def banks(tmp_path: Path) -> list[Data]:
     return datasets
 
 
+@pytest.mark.release
 def test_simulation_pools_column_statistics_and_converges_reproducibly(banks: list[Data], tmp_path: Path) -> None:
     simulation = Simulation(LOANS, banks, tmp_path)
     pooled = parse_model(simulation.initial_model, read_network_layout(simulation.initial_model))["0.pooled"]
@@ -71,6 +72,7 @@ def _run(folder: Path, text: str, *words: str) -> Result:
     return CliRunner(env={"COLUMNS": "80"}).invoke(main, ["simulate", str(file), *words])
 
 
+@pytest.mark.release
 def test_strategies_are_compared_round_by_round(tmp_path: Path) -> None:
     """Also works with sites so small that real ones would withhold their validation metrics."""
     words = ["--sites", "60", "--alpha", "0.5", "--strategy", "mean", "--strategy", "median"]

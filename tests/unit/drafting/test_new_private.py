@@ -26,9 +26,8 @@ def invoke(command):
     return CliRunner().invoke(main, command.split(), catch_exceptions=False)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(300)
-@pytest.mark.ci_cases("network")
 @pytest.mark.parametrize(
     "options",
     ["--label y --model trees", "--label y", "--label cost --range 0 50"],

@@ -170,6 +170,7 @@ def test_study_without_code_takes_no_weights():
     new("--from", "s.toml", "--weights", "src/model", status=1)
 
 
+@pytest.mark.ci_cases("installed")
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [("--bundle", "lora"), ()], ids=["bundle", "installed"])
 def test_lora_template_trains_on_a_pinned_snapshot(options, request):

@@ -32,7 +32,7 @@ def simulate(*frames):
     return run_commands(["simulate", "s.toml", *sites, "--plots=out"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("table", ["stevedata/ESSBE5", "causaldata/Mroz"])
 def test_table_of_the_benchmark_runs_on_every_path(table, tmp_path):
     outputs = run_paths(tmp_path, write_sites(table, tmp_path), rounds=3)

@@ -40,6 +40,7 @@ def use_python(directory, monkeypatch, *missing):
     return python
 
 
+@pytest.mark.ci_cases("task1")
 @pytest.mark.parametrize("task", [STUDY.task, TaskSettings("statistics", "table", kind="analysis", options=ANALYSES)])
 def test_check_gives_same_report_from_trainers_python(file, tmp_path, monkeypatch, task):
     study = replace(STUDY, task=task, privacy=Privacy("sum"))

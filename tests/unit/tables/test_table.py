@@ -244,7 +244,7 @@ def test_empty_rows_are_skipped(tmp_path: Path) -> None:
     assert [table.location(row)[-6:] for row in (0, 1)] == ["line 3", "line 5"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_reading_is_linear_in_number_of_columns(tmp_path: Path) -> None:
     names = [f"Column{number}" for number in range(20_000)]
     path = write(tmp_path, ",".join(names) + "\n" + ",".join("1" for _ in names) + "\n")

@@ -46,7 +46,7 @@ def rows_of(path, **settings):
     return TableRows(Data("table", path, **settings))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(st.sampled_from([*TYPES]), st.integers(0, 2**32))
 def test_csv_parquet_and_workbook_give_the_same_result(tmp_path_factory, dtype, seed):
@@ -155,7 +155,7 @@ def test_trailing_minus_is_a_sign_only_among_amounts(tmp_path):
         rows_of(path).numbers("grade")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_header_that_is_filled_to_the_last_column_opens(tmp_path):
     header = ["x", "y", *(f"Column{number}" for number in range(3, 16385))]
     rows = rows_of(write_workbook(tmp_path / "t.xlsx", [header, *([row, 1] for row in range(1000))]))

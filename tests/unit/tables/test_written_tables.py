@@ -77,6 +77,7 @@ def prediction_inputs(path, options):
     return forward.call_args.args[1].numpy().tobytes(), [line for line in lines if line.startswith("WARNING")]
 
 
+@pytest.mark.ci_cases("pandas Parquet")
 @pytest.mark.parametrize("writer", WRITERS)
 def test_training_and_prediction_get_the_written_values_or_the_same_error(tmp_path, writer):
     rng, path = random.Random(writer), tmp_path / "table"

@@ -75,6 +75,7 @@ def test_evaluation_prefetches_bounded_number_of_samples() -> None:
     assert max(read - at_once * index for index, read in enumerate(sorted(reads_so_far))) <= 8 * at_once
 
 
+@pytest.mark.ci_cases("<lambda>0-0", "<lambda>1-0", "<lambda>2-0")
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize(
     "noise", [lambda: float(torch.randn(())), lambda: float(np.random.normal()), lambda: random.gauss(0, 1)]

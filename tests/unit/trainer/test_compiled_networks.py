@@ -12,6 +12,7 @@ from appliance.trainer.training.backward_pass import compute_gradients
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 def test_compiled_network_trains_with_a_shorter_last_batch(has_checkpoint):
     torch.compiler.reset()

@@ -71,6 +71,7 @@ def test_exported_program_contains_no_data_or_paths(task: Task) -> None:
     assert torch.allclose(torch.export.load(io.BytesIO(content)).module()(FEATURES), expected)
 
 
+@pytest.mark.release
 def test_exported_ensemble_with_trees_contains_no_data_or_paths() -> None:
     pytest.importorskip("lightgbm")
     task = classification_task()

@@ -34,6 +34,7 @@ def run(content, **inputs):
     return _open_session(content).run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0]
 
 
+@pytest.mark.ci_cases("classification")
 @pytest.mark.parametrize(
     "task",
     [
@@ -66,6 +67,7 @@ def test_column_of_tiny_values_keeps_its_logarithm(scale):
     np.testing.assert_allclose(found, task.answers(network(new_rows)).detach(), atol=1e-5)
 
 
+@pytest.mark.release
 def test_personalized_model_with_local_trees_predicts_like_ensemble(monkeypatch):
     monkeypatch.setattr(boosting, "_MAX_ROUNDS", 5)
     task = classification_task()
@@ -84,6 +86,7 @@ class TwoInputs(Nested):
         return super().forward(scan) + age[:, None]
 
 
+@pytest.mark.release
 def test_inputs_are_named_by_keys_of_features():
     features = {"age": FEATURES[:, 0] / 1000, "scan": FEATURES / 1000}
     rows = Samples(features, ROWS.targets)
@@ -93,6 +96,7 @@ def test_inputs_are_named_by_keys_of_features():
     np.testing.assert_allclose(run(content, **features), network(**features).detach(), atol=1e-5)
 
 
+@pytest.mark.release
 def test_convolution_accepts_image_size_that_no_sample_has():
     task = build("sizes")
     network, images = Network(task, 0).module, torch.randn(5, 1, 33, 33)

@@ -58,6 +58,7 @@ def trainer() -> Trainer:
     return trainer
 
 
+@pytest.mark.release
 def test_loading_model_is_exact_and_makes_no_copy(trainer: Trainer) -> None:
     weights = np.random.default_rng(0).random((WIDTH, WIDTH), np.float32)
     model = serialize({"weight": weights}, trainer.layout)
@@ -72,6 +73,7 @@ def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(trainer
     assert list(tmp_path.glob("study-*"))
 
 
+@pytest.mark.release
 def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
     session = Session(trainer, 300.0, tmp_path, lambda: 0.0, report_interval_s=0.0)
     order, before, held = WorkOrder("train", 1, BASE, STUDY), _memory("VmRSS"), []

@@ -121,12 +121,14 @@ def find_violation(directory, study, seed):
     return None
 
 
+@pytest.mark.ci_cases("few columns-1")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_validates_no_trained_row_and_trains_no_removed_row(tmp_path, study, seed):
     assert find_violation(tmp_path / "site", study, seed) is None
 
 
+@pytest.mark.ci_cases("time-1", "group and time-0")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_with_other_settings_and_ids_validates_no_trained_row_unannounced(tmp_path, study, seed):
@@ -169,6 +171,10 @@ def test_random_history_with_other_settings_and_ids_validates_no_trained_row_una
         trained |= set(site.training)
 
 
+@pytest.mark.ci_cases(
+    "appliance.trainer.evaluation.side_rules-count_missing-<lambda>-columns-a trained row validates",
+    "DatasetWatch-has_changed-<lambda>-columns-a removed row is used",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "rule", "replacement", "study", "violation"),

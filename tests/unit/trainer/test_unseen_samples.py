@@ -356,6 +356,7 @@ def find_violation(directory, study, seed):
     return None
 
 
+@pytest.mark.ci_cases("time-0")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 8))])
 @pytest.mark.parametrize("study", STUDIES)

@@ -30,6 +30,7 @@ print(hasattr(torch.ops.torchvision, "nms"))
 """
 
 
+@pytest.mark.ci_cases("another failure")
 @pytest.mark.parametrize(
     ("source", "output"),
     [

@@ -78,6 +78,7 @@ def run(folder, code, *, with_landlock):
     return done
 
 
+@pytest.mark.release
 def test_usual_saves_go_to_copies_without_landlock(tmp_path):
     done = run(tmp_path, SAVES + SAVES_NATIVELY, with_landlock=False)
     assert done.returncode == 0, done.stderr

@@ -69,6 +69,7 @@ def test_proportional_hazards_of_a_robust_model_equal_cox_zph():
     assert statistics_of(outcome) == pytest.approx([7.7025598], rel=1e-6)
 
 
+@pytest.mark.release
 def test_proportional_hazards_are_rejected_as_rarely_as_in_r_if_sites_differ():
     # For each seed: cox.zph(coxph(Surv(time, dead) ~ arm + strata(site)), transform = "identity")
     columns = {"numbers": ["time"], "categories": {"arm": [0, 1], "dead": [0, 1]}}

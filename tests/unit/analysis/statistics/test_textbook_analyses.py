@@ -66,6 +66,7 @@ def test_pbc_has_the_mayo_model_its_estimates_by_site_and_labelled_files(tmp_pat
     assert "death by trt" not in plot
 
 
+@pytest.mark.release
 def test_lung_keeps_all_patients_in_its_curves_beside_an_adjusted_model(tmp_path):
     pooled, tables = simulate("lung", tmp_path)
     rows = pooled.assign(event=pooled.status == 2)
@@ -92,6 +93,7 @@ def test_birthwt_has_categories_an_interaction_and_a_joint_test(tmp_path):
     assert test["p"] == pytest.approx(fit.wald_test([f"{each} = 0" for each in race], scalar=True).pvalue, rel=1e-7)
 
 
+@pytest.mark.release
 def test_insurance_has_rate_ratios(tmp_path):
     pooled, tables = simulate("insurance", tmp_path)
     levels = {name: pd.Categorical(pooled[name], pooled[name].unique()) for name in ("District", "Group", "Age")}

@@ -29,6 +29,7 @@ def shown_groups(outcome, name):
     return list(outcome.frame(name).dropna(subset="std_error").group.unique())
 
 
+@pytest.mark.ci_cases("linear-1")
 @pytest.mark.parametrize("small", [0, 1, 9, 20])
 @pytest.mark.parametrize("method", OUTCOMES)
 def test_small_subgroup_and_the_next_smallest_have_no_estimate(method, small):
@@ -38,6 +39,7 @@ def test_small_subgroup_and_the_next_smallest_have_no_estimate(method, small):
     assert outcome.tables[method].columns == analyze(frame, model(method), **COLUMNS).tables[method].columns
 
 
+@pytest.mark.ci_cases("cox-9", "cox-20")
 @pytest.mark.parametrize("small", [1, 9, 20])
 @pytest.mark.parametrize("method", OUTCOMES)
 def test_small_site_and_the_next_smallest_have_no_estimate(method, small):
@@ -239,6 +241,7 @@ def in_span(vector, sets):
     return np.allclose(sets.T @ solution, vector)
 
 
+@pytest.mark.ci_cases("7")
 @pytest.mark.parametrize("seed", range(8))
 def test_no_combination_of_all_tables_gives_a_small_group_or_site(seed, monkeypatch):
     """Record the rows behind each fit and mean of x, and test by linear algebra what follows from them."""
@@ -275,6 +278,7 @@ def test_no_combination_of_all_tables_gives_a_small_group_or_site(seed, monkeypa
                 assert not in_span((frame[column] == value).to_numpy(float), sets), (column, value)
 
 
+@pytest.mark.ci_cases("10")
 @pytest.mark.parametrize("seed", range(20))
 def test_no_combination_of_several_tables_gives_a_group_that_is_too_small_for_them(seed):
     """Each group has a random defect. Test by linear algebra what follows from the rows behind all shown fits."""

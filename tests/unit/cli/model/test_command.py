@@ -245,7 +245,7 @@ def local_model(folder: Path, loans: FakeNode) -> LocalModelRecord:
     return record
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_predictions_for_a_frame_have_its_index_and_leave_no_file(folder, loans, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TMPDIR", str(tmp_path))

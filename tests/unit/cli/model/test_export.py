@@ -254,6 +254,7 @@ def test_state_dict_that_a_user_saved_starts_a_study(site, dtype):
     )
 
 
+@pytest.mark.release
 async def test_onnx_model_predicts_like_network_and_carries_metadata(site):
     trained, rows = site.train("fedadam", frozen=True), torch.rand(9, 4)
     await site.export("--format", "onnx")
@@ -279,6 +280,7 @@ BUILT_IN_TASKS = {
 }
 
 
+@pytest.mark.ci_cases("digits")
 @pytest.mark.parametrize("kind", BUILT_IN_TASKS)
 async def test_built_in_task_is_exported_without_its_dataset(site, kind):
     name, options, features = BUILT_IN_TASKS[kind]
@@ -371,6 +373,7 @@ def letters(site):
     return {"module": "letters_task", "rank": 2, "max_tokens": 8}
 
 
+@pytest.mark.ci_cases("{'base_model': 'bert'}", "{'base_model': 'distilbert'}")
 @pytest.mark.parametrize(
     "options", [{}, *({"base_model": each} for each in ("bert", "distilbert", "electra"))], ids=str
 )

@@ -108,7 +108,7 @@ async def test_failed_table_gives_status_1_after_the_valid_ones(command, tmp_pat
     assert written == {"cox.csv", "cox.printed.csv", "logistic.csv", "result.json", "report.html"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_out_writes_all_digits_details_and_plots(command, fake, tmp_path):
     pytest.importorskip("matplotlib")
     result = await command("breast", "--json", "--out", tmp_path)

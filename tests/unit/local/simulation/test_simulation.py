@@ -32,6 +32,7 @@ OPTIONS: dict[str, object] = {
 }
 
 
+@pytest.mark.release
 def test_class_weighted_study_detects_rare_class(tmp_path: Path) -> None:
     """A model that always predicts benign has 90% accuracy but no recall, so the test checks F1."""
     dataset = load_breast_cancer()
@@ -98,6 +99,7 @@ class _FixedUpdates(SiteBehavior):
         return LocalResult(serialize(arrays, read_network_layout(base)), samples, result.statistics)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sequential")
 @pytest.mark.parametrize(
     ("privacy", "strategy", "change"),
@@ -131,6 +133,7 @@ class _ScaledUpdates(SiteBehavior):
         return dataclasses.replace(result, weights=serialize(arrays, read_network_layout(base)))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sequential")
 def test_oversized_update_is_limited_and_its_site_named(tmp_path: Path) -> None:
     run = _digits(SHARED, tmp_path)
@@ -138,6 +141,7 @@ def test_oversized_update_is_limited_and_its_site_named(tmp_path: Path) -> None:
     assert run.events == Events(limited={"site1": [3]})
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sequential")
 @pytest.mark.parametrize("privacy", [Privacy("sealed"), Privacy("sum"), SHARED])
 def test_much_worse_model_is_rolled_back_and_that_round_does_not_count(tmp_path: Path, privacy: Privacy) -> None:
@@ -154,6 +158,7 @@ class _Garbage(SiteBehavior):
         return (~chunk for chunk in chunks) if site == "site2" and plan.round > 3 else chunks
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sequential")
 def test_invalid_sums_pause_study(tmp_path: Path) -> None:
     run = _digits(SHARED, tmp_path)

@@ -117,6 +117,7 @@ def test_new_head_for_two_classes_gives_small_logits(architecture):
     assert network(torch.randn(8, 3, 32, 32)).std() < 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mode", ["frozen", "adaptive"])
 def test_mode_continues_a_study_without_the_key_and_resumes_and_exports(data, mode):
     earlier = trainer_of(draft(data, protocol=3, weights=WEIGHTS), data)

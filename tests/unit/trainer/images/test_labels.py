@@ -270,6 +270,7 @@ def train_round(study, round_, origins):
     return [{Image.open(image.path).tobytes() for image in part.images} for part in (task.training, task.held_out)]
 
 
+@pytest.mark.ci_cases("a/renamed{}.png-separate-True")
 @pytest.mark.slow
 @pytest.mark.parametrize("is_follow_up", [False, True])
 @pytest.mark.parametrize("copies", ["together", "separate"])

@@ -105,6 +105,7 @@ def test_architecture_gets_the_backbone_and_a_new_head(tmp_path, architecture, h
     assert all(each.equal(state[name]) for name, each in network.state_dict().items() if name not in trainable)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sites")
 def test_study_has_the_classes_of_all_sites_and_passes_check_and_simulate():
     save(Path("w/dog/deep.png"), Image.fromarray(np.full((8, 8), 4000, np.uint16)))
@@ -161,6 +162,7 @@ def test_differential_privacy_rejects_patients_and_batch_norm(options, error):
     assert (error or "can run") in run("check", "s.toml", *CONFIG, status=int(bool(error)))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("sites")
 def test_augmentation_changes_only_training_and_resumes_exactly_with_any_workers():
     run("study", "new", "s", *SMALL, *CONFIG)

@@ -51,7 +51,7 @@ def test_module_state_mixes_no_sites_and_puts_no_row_into_an_error(run):
     assert "own rows" in run(CACHING, {"fail": True})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("first", "later"), [(IMPORT, "pass"), ("", IMPORT)], ids=["at once", "after a sum"])
 def test_helper_runs_only_if_it_is_pinned(run, first, later):
     source = f"{first}\ndef analysis(rows, options):\n{BODY.format(later)}"

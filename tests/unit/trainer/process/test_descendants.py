@@ -54,6 +54,7 @@ def start(site, name, *, is_bundle):
     return study, Path("/proc", daemon, "cwd"), int(task_process)
 
 
+@pytest.mark.release
 def test_refusal_and_deletion_end_the_descendants_of_only_that_nodes_task(sites):
     first, second = sites
     study, refused_daemon, _ = start(first, "refused_task", is_bundle=False)

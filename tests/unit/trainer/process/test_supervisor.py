@@ -87,6 +87,7 @@ with Refusing():
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.release
 def test_supervisor_keeps_polling_after_sigstop_and_sigcont() -> None:
     code = """
 from appliance.trainer.process import supervisor

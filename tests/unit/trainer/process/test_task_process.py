@@ -161,6 +161,7 @@ def node_without_device_route(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(site_server._Handlers, "_put_device", not_found)
 
 
+@pytest.mark.release
 def test_trainer_works_for_older_node_and_logs_its_device(
     node_without_device_route: None, trainer: TrainerProcess
 ) -> None:
@@ -212,6 +213,7 @@ def test_local_model_is_trained_between_rounds_and_stays_private(trainer: Traine
     ]
 
 
+@pytest.mark.release
 def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: TrainerProcess) -> None:
     study = msgspec.structs.replace(
         trainer.study, rounds=Rounds(last=10_000_000), training=Training(learning_rate=1e-5)
@@ -231,6 +233,7 @@ def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: T
     until(lambda: not Path(f"/proc/{child}").exists(), "the process with the code exits")
 
 
+@pytest.mark.release
 def test_large_model_reports_that_it_waits_and_is_personalized_when_idle(trainer: TrainerProcess) -> None:
     task = msgspec.structs.replace(trainer.study.task, options={"wide": True})
     study = msgspec.structs.replace(trainer.study, task=task, rounds=Rounds(last=1))
@@ -249,6 +252,7 @@ def test_large_model_reports_that_it_waits_and_is_personalized_when_idle(trainer
     assert (gain.model, gain.why) == (last, "")
 
 
+@pytest.mark.release
 def test_site_can_turn_personalization_off(tmp_path: Path) -> None:
     trainer = TrainerProcess(tmp_path, Machine(personalization=False))
     trainer.approvals.add(trainer.study, "alice")
@@ -275,6 +279,7 @@ def _cpu_ticks(process: int) -> int:
     return int(fields[11]) + int(fields[12])
 
 
+@pytest.mark.release
 def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: TrainerProcess) -> None:
     limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
     trainer.approvals.add(limited, "alice")
@@ -290,6 +295,7 @@ def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: Traine
     assert trainer.task_pid == child, "the task process was not restarted"
 
 
+@pytest.mark.release
 def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")

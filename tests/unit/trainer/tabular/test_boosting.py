@@ -135,7 +135,7 @@ def test_tree_training_is_deterministic_for_seed() -> None:
     assert fit(tabular_task, 1) == fit(tabular_task, 1) != fit(tabular_task, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_trees_are_exported_without_lightgbm(monkeypatch: pytest.MonkeyPatch) -> None:
     content = fit(task(5, count=150))
     monkeypatch.setitem(sys.modules, "lightgbm", None)

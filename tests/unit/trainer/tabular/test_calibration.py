@@ -45,6 +45,7 @@ def train(trainer, rounds):
     return model
 
 
+@pytest.mark.release
 def test_interval_of_an_overfitted_network_covers_new_rows(tmp_path):
     table, validation, new = (write_noise(tmp_path / f"{rows}.csv", rows) for rows in (100, 1000, 2000))
     plain, trainer = (

@@ -90,6 +90,7 @@ def random_table(rng, kind):
     return rows + rows[:5], options, settings
 
 
+@pytest.mark.ci_cases(",-4", ";-0", ";-1", ";-2", "parquet-5")
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("kind", [",", ";", "\t", "xlsx", "parquet"])
 def test_one_odd_row_changes_no_other_row_and_does_not_stop_training(tmp_path, kind, seed):

@@ -55,7 +55,7 @@ def columns(path: Path, *names: str) -> list[np.ndarray]:
     return [np.array([float(row[name]) for row in rows]) for name in names]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("offset", [0.0, 1e7])
 def test_predicted_total_and_intervals_are_accurate_for_skewed_target(tmp_path: Path, offset: float) -> None:
     new, output = write(tmp_path / "new.csv", 6000, offset, seed=1), tmp_path / "predictions.csv"
@@ -84,7 +84,7 @@ def test_predicted_total_and_intervals_are_accurate_for_skewed_target(tmp_path: 
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_federated_regression_reaches_noise_floor(tmp_path: Path) -> None:
     random = np.random.default_rng(0)
     speed, memory = random.normal(60, 20, 3000), random.choice([4, 8, 16], 3000)
@@ -110,7 +110,7 @@ def test_federated_regression_reaches_noise_floor(tmp_path: Path) -> None:
     assert last.own["RMSE"] == pytest.approx(100, rel=0.25)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_exported_program_returns_prediction_and_interval(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 200))
     _, model = trained(task, epochs=1)

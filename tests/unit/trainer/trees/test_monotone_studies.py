@@ -64,6 +64,7 @@ def worst_step(study, model, site, personalized=None):
     return min(steps)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("label", TARGETS)
 def test_global_model_keeps_constraints_and_can_be_continued(label, sites):
     study = make_study(label)
@@ -72,6 +73,7 @@ def test_global_model_keeps_constraints_and_can_be_continued(label, sites):
     assert make_trainer(study, sites[0]).initial_model(model)
 
 
+@pytest.mark.release
 def test_model_without_constraints_is_rejected_as_initial_model_and_for_predictions(sites):
     free, constrained = make_study("default", monotone=None), make_study("default")
     model = simulate(free, sites, 14).last_model

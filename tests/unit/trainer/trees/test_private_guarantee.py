@@ -76,6 +76,7 @@ def opened_ledger(history, tmp_path_factory):
     return directory
 
 
+@pytest.mark.release
 @settings(max_examples=15)
 @given(row=ANY_ROW, version=st.integers(0, ROUNDS), leaf=st.sampled_from([1, 3e38]))
 def test_added_row_changes_nothing_else_that_leaves_the_site(

@@ -108,7 +108,7 @@ def test_trees_learn_other_sites_values_and_exports_agree(label, sites):
     torch.testing.assert_close(torch.export.load(io.BytesIO(program)).module()(rows), answers)
 
 
-@pytest.mark.ci_cases("many")
+@pytest.mark.release
 @pytest.mark.parametrize("label", ["many", "amount"])
 def test_small_site_sees_gain_over_its_own_trees_without_lightgbm(label, sites, monkeypatch):
     monkeypatch.setattr("appliance.trainer.tabular.boosting.is_available", lambda: False)
@@ -116,6 +116,7 @@ def test_small_site_sees_gain_over_its_own_trees_without_lightgbm(label, sites, 
     assert gain.together.loss < gain.alone.loss
 
 
+@pytest.mark.ci_cases("1-changes1")
 @pytest.mark.parametrize("changes", [{"numbers": []}, {"categories": {}}])
 @pytest.mark.parametrize("rounds", [1, 5])
 def test_program_is_exported_with_one_kind_of_column_and_before_any_tree(changes, rounds, sites):
@@ -135,6 +136,7 @@ def test_interval_of_the_first_trees_is_calibrated(distribution, sites):
     assert simulation.evaluate(simulation.last_model).own["share in range"] == pytest.approx(0.8, abs=0.05)
 
 
+@pytest.mark.release
 def test_class_weights_shift_probabilities_in_table_without_numbers(sites):
     study = replace(make_study("binary", numbers=[], class_weights=[1, 9]), privacy=Privacy(trusted_sites=True))
     model = load_model(parse_options(study.task.options), simulate(study, sites).last_model)
@@ -154,6 +156,7 @@ def test_every_sum_has_fresh_share_of_noise(label, rounds, sites):
     assert (difference / sizes).var() / 2 == pytest.approx(1 / 4, rel=0.1)
 
 
+@pytest.mark.release
 def test_late_site_gets_bins_and_cached_scores_follow_rollbacks(sites):
     study = make_study("binary", numbers=[])
     trainers, tester = [make_trainer(study, site) for site in sites[:2]], make_trainer(study, sites[3])
@@ -194,12 +197,14 @@ def test_impossible_sum_costs_one_round(sites):
     assert simulation.evaluate(simulation.last_model).accuracy > 0.85
 
 
+@pytest.mark.release
 def test_study_without_signal_stops_early(sites):
     simulation = simulate(make_study("chance"), sites, 100)
     assert not simulation.events.pause
     assert 4 <= simulation.events.best_round < simulation.trained_rounds[-1] < 40
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("privacy", [Privacy("sum"), Privacy("sum", site_metrics="shared")])
 def test_overfitting_a_heavy_tail_causes_no_rollback(privacy, sites):
     rng = np.random.default_rng(0)
