@@ -41,6 +41,8 @@ MAY_GAIN_FIELDS = {"b76272b"}
 DEFAULT_STUDY_DIGEST = "sha256:6ea08959e441cb7c74e360841dae59c85e4e3467da0e503cd5e1f53afa9418da"
 """The digest of a study file that contains only ``name = "x"``."""
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", params=RELEASES)
 def release(request: pytest.FixtureRequest) -> str:
@@ -87,7 +89,6 @@ def entries(state: Path) -> Iterator[consensus.Entry]:
         yield from (record.entry for record in wal._decoder.decode(payload) if isinstance(record, wal._EntryRecord))
 
 
-@pytest.mark.slow
 def test_stored_consensus_state_round_trips(stored: Path, release: str) -> None:
     for state in states(stored):
         for file in (state / "consensus/vote", state / "consensus/log"):
@@ -99,7 +100,6 @@ def test_stored_consensus_state_round_trips(stored: Path, release: str) -> None:
         assert round_trips(snapshot.state, Studies.decode(snapshot.state).encode(), release)
 
 
-@pytest.mark.slow
 def test_stored_log_entries_round_trip(stored: Path, release: str) -> None:
     kinds = set()
     for state in states(stored):

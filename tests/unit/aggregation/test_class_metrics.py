@@ -57,6 +57,7 @@ def test_multi_label_metrics_match_scikit_learn(labels, seed):
     assert found.sensitivity is msgspec.UNSET
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("labels", "prevalence"), [(30, 0.002), (14, 0.01), (5, 0.5)])
 def test_multi_label_auroc_resolves_narrow_scores(labels, prevalence):
     rng = np.random.default_rng(0)

@@ -32,6 +32,7 @@ def pooled_statistics(*tables: Site) -> NDArray[np.float32]:
     return sum(reported, start=ColumnSums.zeros(tables[0].shape[1])).pooled_statistics()
 
 
+@pytest.mark.slow
 @given(sites)
 def test_summed_statistics_match_numpy_on_pooled_rows(tables: list[Site]) -> None:
     for column, result in enumerate(pooled_statistics(*tables).T):

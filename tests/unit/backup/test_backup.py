@@ -31,6 +31,8 @@ from appliance.trainer.process.sent_results import SENT_RESULTS_DIR
 from appliance.trainer.process.trainer_approvals import VARIANTS_DIR
 from tests.unit.backup.sites import KEPT, LEFT_OUT, create_sites, run, tree
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(tmp_path):

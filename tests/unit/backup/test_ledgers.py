@@ -24,6 +24,8 @@ OLD, LOST, UNAPPROVED, NEW = (
     Study(name, rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0)) for name in ("old", "lost", "other", "new")
 )
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     def __init__(self, directory):

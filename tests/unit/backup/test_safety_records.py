@@ -27,6 +27,8 @@ from tests.unit.backup.sites import create_sites, run, tree
 STUDY = Study(name="s")
 START = start_id(STUDY.digest, 0.0)
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(tmp_path):
@@ -193,7 +195,6 @@ def test_merged_records_keep_their_owner(site, tmp_path):
     assert {(state / name).stat().st_uid for name in records(state)} == {1}
 
 
-@pytest.mark.slow
 def test_restore_needs_none_of_the_trainers_libraries():
     script = "import sys; sys.modules.update(torch=None, pyarrow=None, scipy=None); import appliance.cli.backup"
     subprocess.run([sys.executable, "-c", script], check=True)

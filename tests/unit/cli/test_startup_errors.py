@@ -25,6 +25,8 @@ from appliance.study_setup.study_file import render_study
 from appliance.system.files import lock_directory
 from tests.ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:

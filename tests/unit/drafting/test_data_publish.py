@@ -23,6 +23,8 @@ from appliance.sdk.views.datasets import SiteDatasets, description_rows
 from tests.ports import free_ports
 from tests.unit.node.api.fake import FakeNode, served
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     def __init__(self, directory):

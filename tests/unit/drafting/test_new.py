@@ -23,6 +23,8 @@ from tests.unit.node.api.fake import STATUS
 ROWS = 200
 CONFIG = ("--config", "c/node0/node.toml")
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _in_empty_directory(tmp_path, monkeypatch):
@@ -91,7 +93,6 @@ COLUMNS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "values", "expected"), COLUMNS, ids=[name for name, _, _ in COLUMNS])
 def test_column_is_inferred_or_left_out_by_name(name, values, expected):
     write_table({"other": draw(lambda rng: rng.random(), seed=2), name: values})
@@ -156,7 +157,6 @@ def test_only_the_feature_that_gives_the_label_away_is_reported(columns):
     assert "Warning: after " in output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "protocol"), [(1, 2), (2, 2), (3, 1), (3, 2)])
 @pytest.mark.parametrize("labels", [["no", "yes"] * (ROWS // 2), [row**4 / 7 for row in range(ROWS)]])
 def test_study_is_finite_and_suits_the_cluster(nodes, protocol, labels):

@@ -18,6 +18,8 @@ PERSON_AGES = [AGES[person] for person in PERSONS]
 JOBS = draw(lambda rng: rng.choice(["clerk", "smith"]), seed=4)
 VISITS = random.Random(0).sample(range(10_000, 90_000), ROWS)
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _in_empty_directory(tmp_path, monkeypatch):
@@ -35,7 +37,6 @@ def validation_rows(options, mode=ReadMode.INFERRED):
     return sorted(task.held_out.features[:, 0].tolist())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", [{}, {"patient": PERSONS}, {"zper": PERSONS}], ids=["none", "named", "unnamed"])
 @pytest.mark.parametrize(
     "variant", ["--exclude age", "--feature x", "--label age", "--category age --hash-categories --model trees"]
@@ -49,7 +50,6 @@ def test_studies_of_one_table_validate_on_the_same_rows(key, variant):
     assert validation_rows(first) == validation_rows(second)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "group"),
     [
@@ -89,7 +89,6 @@ def test_only_an_identifier_becomes_the_group(columns, group):
     assert group not in features(options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "values"),
     [

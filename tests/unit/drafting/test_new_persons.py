@@ -22,6 +22,8 @@ from tests.unit.drafting.test_new import CONFIG, _in_empty_directory, make_clust
 TABLE = Data("table", Path("t.csv"))
 STATISTICS = "--template statistics"
 
+pytestmark = pytest.mark.slow
+
 
 def write_visits(person="patient_id"):
     """Write twelve visits of each of 60 patients. One has Fabry disease, and half of them die at the last visit."""

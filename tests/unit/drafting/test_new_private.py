@@ -10,6 +10,8 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.study_setup.study_file import load_study
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def tables(tmp_path, monkeypatch):
@@ -62,7 +64,6 @@ def test_format_that_needs_a_setting_with_privacy_is_named():
     assert "date_format" in invoke("study new s --label y --data large.csv --epsilon 3 --yes").stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [

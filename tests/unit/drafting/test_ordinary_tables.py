@@ -12,6 +12,8 @@ from bench.public_tables import load
 from bench.unedited.commands import run_commands, run_paths
 from bench.unedited.tables import write_sites
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _folder(tmp_path, monkeypatch):

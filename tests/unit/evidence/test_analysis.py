@@ -144,12 +144,14 @@ def test_reports_sites_that_differ(log):
     assert line.endswith("node2, node3")
 
 
+@pytest.mark.slow
 def test_recomputes_with_supplied_plugin(log, code):
     status, output = log.add_sum().add_sum().finish().recompute("--code", code)
     assert status == 0, output
     assert "61.5" in output
 
 
+@pytest.mark.slow
 def test_recompute_rejects_signed_result_that_does_not_follow_from_totals(log, code):
     status, output = log.add_sum().add_sum().finish(RESULT.replace(b"61.5", b"71.5")).recompute("--code", code)
     assert status == 1

@@ -26,6 +26,8 @@ COMMANDS = {
 }
 CODE = "open('ran', 'w').close()\nraise RuntimeError('the test needs no more')\n"
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     """A node that asks before it approves, and a study of node1 with a plug-in."""
@@ -69,7 +71,6 @@ def site(config, fake, tmp_path, monkeypatch):  # noqa: F811 - the fixtures
     return Site(config, fake)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMANDS)
 async def test_code_runs_after_approval_or_with_its_digest_until_it_is_refused(site, command):
     digest = site.study.digest

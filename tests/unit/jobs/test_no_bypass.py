@@ -133,6 +133,7 @@ def find_restricted(start, uses):
     return {name for name in reached if name.startswith(RESTRICTED)}
 
 
+@pytest.mark.slow
 def test_commands_reach_the_trainers_code_only_in_jobs():
     found = {}
     for command, function in [*find_commands(), ("Node", "appliance.sdk.node.Node")]:

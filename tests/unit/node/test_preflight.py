@@ -21,6 +21,8 @@ from tests.ports import free_ports
 
 FILE = Path("node.toml")
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:

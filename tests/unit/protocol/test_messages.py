@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import get_args
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -181,6 +182,8 @@ DECODERS: list[Callable[[bytes], object]] = [
     messages.decode_to_leader,
     messages.decode_to_participant,
 ]
+
+pytestmark = pytest.mark.slow
 
 
 @given(mesh)

@@ -19,6 +19,8 @@ from appliance.study_setup.study_file import render_study
 MODEL_BYTES = 750_000_000
 SHORT = Study("s", privacy=Privacy("sum"), rounds=Rounds(last=3))
 
+pytestmark = pytest.mark.slow
+
 
 def network(mbit, routes=("direct",) * 4):
     return NetworkView({}, {}, {}, {f"node{n}": route for n, route in enumerate(routes, 1)}, bytes_per_s=mbit * 1e6 / 8)

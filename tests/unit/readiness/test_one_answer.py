@@ -22,6 +22,8 @@ from appliance.trainer.process.study_session import create_trainer
 from tests.unit.backup.sites import tree
 from tests.unit.node.api.entries import details
 
+pytestmark = pytest.mark.slow
+
 
 def training(**options):
     options |= {"label": "died", "classes": ["no", "yes"], "numbers": ["age"]}

@@ -17,13 +17,14 @@ from appliance.tables.table_usage import ColumnGaps, TableUsage
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from tests.unit.cli.study.test_review import BUILT_IN, Site, with_code
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(tmp_path):
     return Site(tmp_path)
 
 
-@pytest.mark.slow
 async def test_spent_budget_is_reported_without_the_data(site):
     task = TaskSettings("tabular", data="biopsies", options={"label": "y", "classes": ["0", "1"], "numbers": ["x"]})
     study = Study("loans", task=task, privacy=Privacy(epsilon=2.75), rounds=Rounds(last=2))

@@ -36,6 +36,8 @@ LOGGER = "appliance.sdk.node"
 WEIGHTS = {"layer.weight": np.arange(6, dtype=np.float32).reshape(2, 3)}
 MODEL = safetensors.numpy.save({**WEIGHTS, "aggregation.first/layer.weight": np.zeros((2, 3), np.float32)})
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:

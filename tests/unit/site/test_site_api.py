@@ -247,6 +247,7 @@ def test_privacy_failure_raises_privacy_error(node: Node, site: Site) -> None:
         node.wait_for_result(assignment)
 
 
+@pytest.mark.slow
 def test_restarted_trainer_receives_same_work_again(node: Node) -> None:
     """One trainer dies while polling, and another while training."""
     polling = subprocess.Popen(

@@ -52,6 +52,7 @@ def _as_user(groups: list[int], action: Callable[[], str]) -> str:
     return output
 
 
+@pytest.mark.slow
 async def test_only_service_group_can_use_socket_and_it_cannot_read_state(folder: Path) -> None:
     """Uses the state directory as the package creates it: mode 0710, with the socket in the same group."""
     state = folder / "state"

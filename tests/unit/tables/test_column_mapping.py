@@ -31,6 +31,8 @@ VALUES: dict[str, dict[str, str | int]] = {
     "ill": {"Ja": "yes", "nein": "no"},
 }
 
+pytestmark = pytest.mark.slow
+
 
 def site(directory: Path, name: str, content: str, **more: Any) -> Data:
     path = directory / f"{name}.csv"

@@ -94,6 +94,7 @@ def _recognizes_a_task(source: str) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_other_modules_ask_the_type_instead_of_recognizing_a_task():
     """To fix a failure, declare the capability that the module needs in ``TaskType``."""
     files = [file for file in PACKAGE.rglob("*.py") if file.parent.name != "task_types"]

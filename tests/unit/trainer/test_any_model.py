@@ -37,6 +37,8 @@ SETTINGS = Training(epochs=2, batch_size=10, learning_rate=0.02)
 ROWS, BATCHES = 45, 5
 Optimizer = Callable[[Sequence[nn.Parameter]], torch.optim.Optimizer]
 
+pytestmark = pytest.mark.slow
+
 
 def rows(seed: int = 0, count: int = ROWS) -> Samples:
     """Return samples with four features, labelled with the index of the largest of the first three."""

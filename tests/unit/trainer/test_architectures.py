@@ -248,6 +248,7 @@ def test_network_passes_dry_run_trains_resumes_and_evaluates(name):
     assert Trainer(task.settings, task).train(base, round=1, stop=never, resume=states[0]) == result
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The tensor attributes")  # about nn.LSTM
 @pytest.mark.parametrize("name", cases({"buffers", "sizes"}))
 def test_exported_program_predicts_like_network(name):

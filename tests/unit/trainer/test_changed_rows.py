@@ -26,6 +26,8 @@ from tests.unit.trainer.test_any_model import CustomTask
 ROWS = make_rows(range(300))
 NEW_ROWS = make_rows(range(300, 450))
 
+pytestmark = pytest.mark.slow
+
 
 def started(directory, **settings):
     site = ChangingSite(directory, **settings)
@@ -139,7 +141,6 @@ def test_shards_validate_no_row_that_another_shard_has_trained(tmp_path, split):
         assert not site.validation & trained
 
 
-@pytest.mark.slow
 def test_private_study_moves_no_row_but_its_follow_up_without_epsilon_does(tmp_path):
     edited = aged(ROWS[:100]) + ROWS[100:]
     site = started(tmp_path, privacy={"epsilon": 50.0})
@@ -220,7 +221,6 @@ def test_plugin_that_splits_by_position_validates_no_trained_sample(tmp_path, mo
     assert site.training.total() == 80
 
 
-@pytest.mark.slow
 def test_corrected_class_is_a_change_and_encoding_one_class_again_ends_validation(tmp_path):
     root = write_classes(tmp_path / "images", ["a", "b"], count=20)
     site = ChangingSite(tmp_path)

@@ -26,6 +26,8 @@ SETTINGS = Training(epochs=3, batch_size=10)
 BATCHES = 3 * 8
 """Three epochs over the 72 samples of a twentieth of the digits."""
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     """A task process whose directory survives restarts. Its clock advances one second per mini-batch."""

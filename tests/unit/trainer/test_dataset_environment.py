@@ -209,6 +209,7 @@ def test_path_from_the_script_file_leads_to_the_rows_of_the_site(tmp_path, rows,
     assert not [*(tmp_path / "workspace").rglob("*.1*")]
 
 
+@pytest.mark.slow
 def test_sample_of_the_bundle_is_not_among_the_files_of_the_site(tmp_path, rows):
     script = "import pathlib\nfound = (pathlib.Path(__file__).parent / 'data').rglob('*.csv')\n"
     script += "assert [path.name for path in found] == ['rows.csv']"
@@ -221,6 +222,7 @@ def test_link_does_not_hide_a_pinned_file(tmp_path, rows):
         run_script(tmp_path, "", Data(links={"data": rows.parent}), pinned={"data/vocabulary": "sha256:" + "0" * 64})
 
 
+@pytest.mark.slow
 def test_link_can_be_added_after_the_first_run(tmp_path, rows):
     script = "open('data/rows.csv')"
     files = {"data/load.py": "", "data/sample.csv": "rows"}
@@ -232,6 +234,7 @@ def test_link_can_be_added_after_the_first_run(tmp_path, rows):
     assert (rows.parent / "sample.csv").exists()
 
 
+@pytest.mark.slow
 def test_file_of_the_bundle_returns_when_its_link_is_removed(tmp_path, rows):
     script = "open('data/rows.csv')"
     files = {"data/rows.csv": "sample"}

@@ -76,6 +76,7 @@ def test_too_many_shards_error_names_data_shards(tmp_path: Path) -> None:
         builtin.load(Data(shards=361), tmp_path)
 
 
+@pytest.mark.slow
 def test_mnist_is_prepared_once_and_then_cached(
     tiny_mnist: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +129,7 @@ def test_truncated_mnist_file_is_rejected_and_not_cached(tiny_mnist: Path, tmp_p
     assert list((tmp_path / "cache").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_error_from_prepare_subprocess_is_propagated(tiny_mnist: Path, tmp_path: Path) -> None:
     (tiny_mnist / "MNIST" / "raw" / RAW[0]).write_bytes(b"")
     with pytest.raises(OperatorError, match=r"^data\.path: .*read MNIST .*: .+$"):
@@ -168,6 +170,7 @@ def test_read_shard_rejects_other_safetensors_file(tmp_path: Path) -> None:
         read_shard(tmp_path / "x")
 
 
+@pytest.mark.slow
 def test_loading_data_imports_neither_torch_nor_torchvision() -> None:
     script = (
         "import sys; from pathlib import Path; from appliance.trainer import datasets; "

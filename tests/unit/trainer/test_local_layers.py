@@ -27,6 +27,8 @@ from tests.unit.trainer.test_any_model import NEVER_STOP, SETTINGS, CustomTask, 
 STUDY = Study("fedbn", training=SETTINGS)
 TASK = CustomTask(partial(with_batchnorm, None), local_layers=(nn.BatchNorm1d,))
 
+pytestmark = pytest.mark.slow
+
 
 def start(directory, study=STUDY, task=TASK):
     """Return the trainer of a new process."""

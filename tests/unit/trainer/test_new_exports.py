@@ -17,6 +17,8 @@ from tests.unit.trainer.test_unseen_samples import evaluate
 ROWS = make_rows(range(600))
 DECLARED = {"id": "patient"}
 
+pytestmark = pytest.mark.slow
+
 
 def draw_year(first, *, seed=0, count=1000):
     """Return one row for each patient. By age and label, about a fifth equal a training row of another year."""

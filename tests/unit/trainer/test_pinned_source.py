@@ -4,6 +4,8 @@ import py_compile
 import subprocess
 import sys
 
+import pytest
+
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.trainer.programs.missing_packages import find_missing_packages
@@ -22,6 +24,7 @@ print(pkg.VALUE, pkg.lazy.VALUE, sibling.VALUE)
 """
 
 
+@pytest.mark.slow
 def test_neither_cached_bytecode_nor_a_later_edit_runs_and_siblings_are_imported(tmp_path):
     (tmp_path / "pkg").mkdir()
     init = tmp_path / "pkg" / "__init__.py"

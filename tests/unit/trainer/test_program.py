@@ -24,6 +24,8 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN)
 os.system("setsid sleep 60 & echo $! >pid.new; mv pid.new pid")
 """
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.contextmanager
 def running(folder, files, script="train.py", **options):
@@ -34,7 +36,6 @@ def running(folder, files, script="train.py", **options):
         yield program
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "status"),
     [
@@ -56,7 +57,6 @@ def test_program_leaves_its_output_and_no_process_however_it_ends(tmp_path, monk
     assert not [*(tmp_path / "scratch").iterdir()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("helper", "named"),
     [("json.py", "json.py"), ("app/time.py", "app/time.py"), ("types/__init__.py", "types"), ("os/path.py", "os")],
@@ -105,7 +105,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["pass", "sys.exit(0)", "raise KeyError('W')"])
 def test_script_leaves_the_same_files_as_with_python_alone(tmp_path, ending):
     files = {"train.py": f"{ORDINARY_SCRIPT}    {ending}\n", "conf/a b.yaml": "rate: 1"}

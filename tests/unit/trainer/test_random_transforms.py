@@ -28,6 +28,7 @@ class Scans(torch.utils.data.Dataset):
         return self.transform(), 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 def test_crops_follow_the_seed(workers):
     stored = Stored(torch.utils.data.Subset(Scans(), [0]), workers)

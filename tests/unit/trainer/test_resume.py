@@ -58,6 +58,7 @@ def test_resumed_training_is_bit_identical(after: int) -> None:
     assert resumed(base, state) == resumed(base, None)
 
 
+@pytest.mark.slow
 def test_training_interrupted_after_every_batch_is_bit_identical() -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()
@@ -69,6 +70,7 @@ def test_training_interrupted_after_every_batch_is_bit_identical() -> None:
     assert resumed(base, state) == resumed(base, None)
 
 
+@pytest.mark.slow
 def test_captured_state_is_snapshot_without_side_effects() -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))
     base = trainer.initial_model()

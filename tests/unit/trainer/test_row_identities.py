@@ -16,6 +16,8 @@ from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged
 
 ROWS = make_rows(range(300))
 
+pytestmark = pytest.mark.slow
+
 
 def started(directory, rows=ROWS, **settings):
     directory.mkdir(exist_ok=True)

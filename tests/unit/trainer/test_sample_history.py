@@ -30,6 +30,8 @@ from tests.unit.trainer.test_any_model import CustomTask
 ROWS = [(index, index % 97, 1000 - index, "yes" if index % 3 else "no") for index in range(600)]
 GROUP, TIME = {"group": "patient"}, {"time": "day"}
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     def __init__(self, directory):
@@ -82,7 +84,6 @@ def validating(session):
     return values(session.trainer.task.held_out)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", [{}, {"model": "trees"}])
 @pytest.mark.parametrize(
     "change",

@@ -25,6 +25,7 @@ def accuracy_after_training(task: Task, epochs: int = 3) -> float:
     return trainer.evaluate(result.weights).accuracy
 
 
+@pytest.mark.slow
 def test_cnn_task_learns_digits() -> None:
     task = task_loader.load(TaskSettings(name="cnn"), Data(shards=5), Path("unused"))
     assert sum(weight.numel() for weight in task.network().parameters()) == 52_138

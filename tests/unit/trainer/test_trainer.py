@@ -96,6 +96,7 @@ def test_invalid_initial_model_is_rejected(content: bytes | float, problem: str)
         trainer.initial_model(content)
 
 
+@pytest.mark.slow
 def test_training_is_deterministic_and_depends_on_every_input() -> None:
     trainer = Trainer(Training(), ann())
     base = trainer.initial_model()
@@ -189,6 +190,7 @@ def test_accuracy_and_loss_match_direct_computation() -> None:
     assert metrics.loss == pytest.approx(float(torch.nn.functional.cross_entropy(logits, labels)), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_parallel_evaluation_is_bit_identical_to_serial(monkeypatch: pytest.MonkeyPatch) -> None:
     shard = digits()
     many = Shard(0, shard.training, shard.held_out.take(np.tile(np.arange(72), 60)))  # nine chunks
@@ -228,6 +230,7 @@ def test_chunked_evaluation_gives_same_metrics() -> None:
     assert twenty_times.loss == pytest.approx(whole.loss)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [4, 7])
 def test_progress_rises_to_one_in_each_epoch(batch_size: int) -> None:
     trainer = Trainer(Training(epochs=2, batch_size=batch_size), ann())

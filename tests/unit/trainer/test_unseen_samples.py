@@ -43,6 +43,8 @@ TASKS = {
     "regression": {"split": COLUMNS, "classes": None},
 }
 
+pytestmark = pytest.mark.slow
+
 
 def evaluate(site, origins=None, *, table=None, privacy=SHARED, rounds=UNSEEN, **fields):
     """Load an evaluation of the model of the site's study, and return its session. ``table`` is another dataset."""
@@ -282,7 +284,6 @@ def test_plug_in_decides_whether_its_training_set_is_evaluated(tmp_path, monkeyp
     assert (session.history.rows, len(session.trainer.task.held_out)) == expected
 
 
-@pytest.mark.slow
 def test_images_that_did_not_train_are_evaluated(tmp_path):
     site = ChangingSite(tmp_path)
     site.data = Data("images", tmp_path / "images")
@@ -357,14 +358,12 @@ def find_violation(directory, study, seed):
 
 
 @pytest.mark.ci_cases("time-0")
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 8))])
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_evaluates_no_trained_row_or_group(tmp_path, study, seed):
     assert find_violation(tmp_path / "site", study, seed) is None
 
 
-@pytest.mark.slow
 def test_random_histories_detect_a_missing_rule(tmp_path, monkeypatch):
     monkeypatch.setattr(side_rules, "count_missing", lambda *_: 0)
     results = (find_violation(tmp_path / str(seed), "columns", seed) for seed in range(20))

@@ -29,6 +29,8 @@ LARGEST = float(np.finfo(np.float32).max)
 OUTLIERS = st.builds(lambda value, sign: value * sign, st.floats(1024, LARGEST, width=32), st.sampled_from([1.0, -1.0]))
 MALICIOUS = st.lists(st.tuples(models(FINITE), st.integers(1, MAX_SAMPLES)), min_size=2, max_size=2)
 
+pytestmark = pytest.mark.slow
+
 
 def to_matrix(models: Sequence[Arrays]) -> Matrix:
     rows = [np.concatenate([model[name].reshape(-1) for name in sorted(model)]) for model in models]
@@ -65,7 +67,6 @@ def is_close(aggregated: Arrays, expected: Matrix, largest: float) -> bool:
     return bool(np.allclose(to_matrix([aggregated])[0], expected, rtol=1e-6, atol=1e-6 * largest))
 
 
-@pytest.mark.slow
 @given(
     name=st.sampled_from(["median", "trimmed-mean", "norm-clipping"]),
     updates=st.lists(st.tuples(models(WEIGHTS), st.integers(1, 10**6)), min_size=5, max_size=9),
@@ -90,7 +91,6 @@ def test_krum_averages_updates_with_lowest_scores(updates: Updates, attackers: i
     assert is_close(aggregate("krum", updates, attackers), expected, float(np.abs(values).max()))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ROBUST)
 @pytest.mark.parametrize("count", [5, 6])
 def test_robust_strategy_matches_reference_on_multi_chunk_model(name: str, count: int) -> None:
@@ -101,7 +101,6 @@ def test_robust_strategy_matches_reference_on_multi_chunk_model(name: str, count
     assert is_close(aggregated.result(), reference(name, updates, 1, base), 5.0)
 
 
-@pytest.mark.slow
 @given(
     name=st.sampled_from(["median", "trimmed-mean"]),
     attackers=st.integers(1, 3),

@@ -82,6 +82,7 @@ def test_trees_without_constraints_violate_them_and_the_check_names_the_feature(
     assert find_violation(grown(2, {2: -1}), MONOTONE, NUMBERS) == "increasing in up"
 
 
+@pytest.mark.slow
 def test_trees_that_were_split_without_constraints_are_finished_with_them():
     forest = grown(2, {}, rounds=3)
     assert not forest.finished_trees
@@ -96,6 +97,7 @@ def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest
 
 
+@pytest.mark.slow
 def test_split_that_is_no_threshold_fails_the_check_and_does_not_stop_growth():
     forest = grown(2)
     random_bits = np.random.default_rng(0).integers(2**16, size=forest.right_bins.shape, dtype=np.uint16)

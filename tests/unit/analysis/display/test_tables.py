@@ -90,6 +90,7 @@ def test_long_table_of_a_plug_in_says_that_it_is_cut():
     assert "1,000" in shown.notes[0]
 
 
+@pytest.mark.slow
 def test_any_columns_and_details_under_any_method_can_be_displayed():
     generator = random.Random(0)
     values = [None, True, "", "text", "hidden", 0, -1, 0.5, 5e-324, 1.7e308, -1.7e308, 10**400]

@@ -32,6 +32,7 @@ def test_totals_of_release_0_4_give_its_bytes():
     assert recompute(ANALYSES, transcript) == transcript.result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_first_sum_tells_the_version(version):
     analyses = [model("poisson")]

@@ -27,6 +27,8 @@ OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["a", "b"]}
 STUDY = Study("new", task=TaskSettings("tabular", "table", options=OPTIONS), privacy=Privacy(trusted_sites=True))
 OLD = replace(STUDY, name="digits")
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def config(tmp_path):

@@ -32,6 +32,8 @@ from tests.corporate_ca import CorporateCA, pem
 PACKAGED = Path(__file__).parents[4] / "packaging/rpm/node.toml"
 FILE = "loans.cluster.json"
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def in_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

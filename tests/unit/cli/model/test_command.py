@@ -39,6 +39,8 @@ from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory: pytest.TempPathFactory) -> list[bytes]:
@@ -172,7 +174,6 @@ async def test_export_rejects_model_with_wrong_digest(folder: Path, fake: FakeNo
     assert "does not match version 1" in message
 
 
-@pytest.mark.slow
 async def test_exported_torch_program_matches_network_output(
     folder: Path, fake: FakeNode, tmp_path: Path, weights: list[bytes]
 ) -> None:
@@ -300,7 +301,6 @@ async def test_exported_program_of_an_evaluation_names_its_model(folder, loans, 
     assert metadata.get("source") == {"study": "risk", "version": 7}
 
 
-@pytest.mark.slow
 async def test_export_own_writes_personalized_torch_program(
     folder: Path, loans: FakeNode, local_model: LocalModelRecord, tmp_path: Path
 ) -> None:

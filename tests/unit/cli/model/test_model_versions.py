@@ -26,6 +26,8 @@ from tests.unit.node.api.fake import FakeNode, served
 
 WEIGHTS = [safetensors.numpy.save({"w": np.full(2, version + 1, np.float32)}) for version in range(4)]
 
+pytestmark = pytest.mark.slow
+
 
 def _details(name, best, latest=3, **changes):
     found = details(Study(name))

@@ -51,6 +51,7 @@ def test_closed_pipe_ends_command_quietly() -> None:
     assert (result.returncode, result.stderr) == (128 + 13, b"")
 
 
+@pytest.mark.slow
 def test_unencodable_characters_are_escaped(node: Path) -> None:
     folder = node.rename(node.with_name("Łódź"))
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONIOENCODING": "latin-1"}
@@ -72,6 +73,7 @@ async def test_piped_table_row_is_not_wrapped(node: Path) -> None:
     assert "trains: round 13; not approved by node2" in row
 
 
+@pytest.mark.slow
 async def test_status_watch_streams_to_pipe(node: Path) -> None:
     async with served(FakeNode(), node / "state"):
         process = await asyncio.create_subprocess_exec(

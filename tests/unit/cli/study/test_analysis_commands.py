@@ -39,6 +39,8 @@ ANALYSIS = Study(
     "a", task=TaskSettings("statistics", "table", options=OPTIONS, kind="analysis"), privacy=Privacy("sum")
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _in_directory_with_table(tmp_path, monkeypatch):

@@ -29,6 +29,8 @@ from tests.unit.node.api.entries import LOANS, details, entry
 from tests.unit.node.api.fake import FakeNode, served
 from tests.unit.node.api.summaries import summary_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:

@@ -19,6 +19,8 @@ from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS
 from tests.unit.node.api.fake import served
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory):

@@ -22,6 +22,8 @@ from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
 from tests.unit.node.api.results import EXTREME, FAILED, TYPICAL, add_analysis
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory):
@@ -123,7 +125,6 @@ async def test_out_writes_all_digits_details_and_plots(command, fake, tmp_path):
     assert "1346" in (tmp_path / "survival.svg").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["logistic", "survival"])
 def test_plot_shows_names_as_they_are(fake, name):
     pytest.importorskip("matplotlib")

@@ -37,6 +37,8 @@ from tests.unit.node.api.fake import FakeNode, served
 BUILT_IN = Study("loans")
 CODE = Bundle({"train.py": "noise = 1.1\n"})
 
+pytestmark = pytest.mark.slow
+
 
 def with_code(bundle):
     return Study("loans", task=TaskSettings("script", options={"script": "train.py"}, bundle=bundle.digest))
@@ -119,7 +121,6 @@ async def test_proposal_needs_its_digest_even_after_a_review(site):
     assert not site.approvals.is_approved_by_operator(BUILT_IN)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("view", [["show"], ["code"], ["code", "--out", "copy"]])
 async def test_approval_by_name_fails_until_the_replaced_study_is_viewed(site, view):
     site.propose(SCRIPT)

@@ -221,6 +221,7 @@ def _interrupt_on_terminal(config, expected):
         return shown.decode(), process.communicate()[0], process.returncode
 
 
+@pytest.mark.slow
 async def test_terminal_shows_a_bar_and_ctrl_c_leaves_the_study_running(config):
     fake = FakeNode()
     fake.state, fake.details = _with(TRAINING), [details()]

@@ -102,6 +102,7 @@ def count_leader_changes(cluster: LoopbackCluster) -> int:
     return len(terms) - 1
 
 
+@pytest.mark.slow
 async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with LoopbackCluster(3, tmp_path) as cluster:
         watched = [OrderChecker(node, monkeypatch) for node in cluster.nodes.values()]

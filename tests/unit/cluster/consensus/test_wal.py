@@ -60,6 +60,7 @@ def test_magic_followed_by_zeros_is_not_valid_frame() -> None:
     assert wal.decode_frame(wal.encode_frame(b""), 0) == (b"", 12)
 
 
+@pytest.mark.slow
 def test_recovers_from_last_write_torn_at_any_byte(tmp_path: Path) -> None:
     fill(tmp_path)
     path = tmp_path / "log"

@@ -220,6 +220,7 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", NODES)
 @pytest.mark.parametrize("cluster", ["clean", "killed"])
 def test_log_from_version_0_1_opens_and_accepts_new_entries(

@@ -18,6 +18,8 @@ from tests.unit.cluster.mesh.loopback_cluster import until
 CONTENT = random.Random(0).randbytes(3_000_000)
 ID = bytes(32)
 
+pytestmark = pytest.mark.slow
+
 
 async def open_blob(peer, request):
     return CONTENT if request.id == ID else None

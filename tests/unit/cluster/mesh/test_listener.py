@@ -15,6 +15,8 @@ from appliance.protocol.messages import ResignRequest, encode
 from tests.unit.cluster.mesh.loopback_cluster import LoopbackCluster, until
 from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, count_logged, port, request, send_slowly
 
+pytestmark = pytest.mark.slow
+
 
 async def test_unauthenticated_connections_are_capped_and_oldest_evicted(
     cluster: LoopbackCluster, connections: list[RawConnection], caplog: pytest.LogCaptureFixture

@@ -24,6 +24,8 @@ from appliance.protocol.settings import Member
 from tests.ports import free_ports
 from tests.unit.cluster.mesh.loopback_cluster import MAX_MESSAGE_BYTES, Inbox, LoopbackCluster, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _debug_logging(caplog: pytest.LogCaptureFixture) -> Iterator[None]:

@@ -21,6 +21,8 @@ from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, coun
 
 HELLO = encode_frame(FrameKind.HELLO, msgspec.msgpack.encode(Hello(PROTOCOL_VERSION + 1, b"start..1", 0)))
 
+pytestmark = pytest.mark.slow
+
 
 class StreamRecorder:
     """Records the messages and connection events of a mesh's consensus streams."""

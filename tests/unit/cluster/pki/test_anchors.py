@@ -95,6 +95,7 @@ def records(**anchors):
     return {name: MemberRecord("host 1 2", anchor, CONSENSUS_KEY) for name, anchor in anchors.items()}
 
 
+@pytest.mark.slow
 def test_corporate_chain_and_own_root_connect_in_both_directions(sites):
     assert len(sites.bank.identity.anchor.intermediates) == 2
     assert sites.connections(sites.bank) == sites.connections(sites.clinic) == ACCEPTED
@@ -111,6 +112,7 @@ def test_other_server_of_the_company_is_rejected(sites, subject):
     assert sites.connections(sites.server(subject, names=["bank"])) == REJECTED
 
 
+@pytest.mark.slow
 def test_new_intermediate_of_the_root_certifies_the_pinned_subject_only(sites):
     successor = sites.corporate.root.create_intermediate("CN=Successor CA")
     assert sites.connections(sites.server(SUBJECT, successor)) == ACCEPTED

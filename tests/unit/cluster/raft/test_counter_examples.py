@@ -193,6 +193,7 @@ def test_two_consecutive_membership_changes_cannot_elect_two_leaders_in_one_term
     assert len({leader for term, leader in leaders if term == max(leaders)[0]}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("qc_delivered", [False, True])
 def test_candidate_that_receives_later_prepare_qc_mid_election_still_commits(qc_delivered: bool) -> None:
     """A correct leader whose log lacks its election point would get no signatures, yet stay leader for two periods."""

@@ -63,6 +63,7 @@ def test_only_first_leader_appends_initial_membership() -> None:
     assert [entry.kind for entry in cluster.applied["c"]] == ["leads", "members", "leads"]
 
 
+@pytest.mark.slow
 def test_node_joins_as_learner_and_is_promoted_after_catching_up() -> None:
     """Thesis, 4.2.1: a new server must not slow down commits, nor vote before it has caught up."""
     cluster = cluster_with_leader(3)

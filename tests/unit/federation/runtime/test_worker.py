@@ -97,6 +97,7 @@ async def test_close_drops_queued_jobs_and_suppresses_callbacks() -> None:
     await asyncio.get_running_loop().run_in_executor(None, lambda: None)
 
 
+@pytest.mark.slow
 async def test_idle_worker_uses_no_cpu(worker: WorkerThread) -> None:
     """As in the paper, a follower's aggregator sleeps: its CPU clock must not advance while this thread is busy."""
     results: list[int] = []

@@ -31,6 +31,7 @@ def _private_key(vector: dict[str, str]) -> rsa.RSAPrivateKey:
     return numbers.private_key()
 
 
+@pytest.mark.slow
 def test_blind_signature_matches_rfc_9474_vector() -> None:
     vector = _vector()
     key = _private_key(vector)
@@ -45,6 +46,7 @@ def test_blind_signature_matches_rfc_9474_vector() -> None:
     assert blind_rsa.finalize(message, signature, factor, key.public_key()).hex() == vector["signature"]
 
 
+@pytest.mark.slow
 def test_finalized_signature_verifies_as_rsassa_pss_for_each_key_size() -> None:
     for bits in (2048, 2049, 2055, 3072):  # also where the encoded message is a byte shorter than the modulus
         key = rsa.generate_private_key(65537, bits)
@@ -79,6 +81,7 @@ def test_signer_rejects_wrong_length_or_message_not_coprime_to_modulus() -> None
             blind_rsa.blind_sign(blinded, KEY, secrets.token_bytes)
 
 
+@pytest.mark.slow
 def test_tokens_are_unlinkable_to_blinded_messages() -> None:
     """Some blinding factor links every blinded message to every token, so the signer can't tell which pair is real."""
     public = PUBLIC.public_numbers()

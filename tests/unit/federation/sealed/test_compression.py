@@ -63,6 +63,7 @@ def test_quantization_error_is_bounded_by_largest_delta_per_tensor(
         assert (np.abs(error) <= bound * 1.001 + 10 * 2.0**-24 + 1e-35).all()
 
 
+@pytest.mark.slow
 @lossy
 @given(update=models(FINITE), base=models(FINITE), residual=models(FINITE))
 def test_any_finite_update_stays_finite_after_round_trip(
@@ -94,6 +95,7 @@ def test_encoding_does_not_depend_on_memory_layout(encoding: Encoding, update: A
     assert encode(reordered, base, SMALL, encoding)[0] == encode(update, base, SMALL, encoding)[0]
 
 
+@pytest.mark.slow
 @lossy
 @given(update=models(FINITE), base=models(FINITE))
 def test_encoded_length_depends_only_on_encoding_and_layout(encoding: Encoding, update: Arrays, base: Arrays) -> None:

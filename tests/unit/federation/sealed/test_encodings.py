@@ -26,6 +26,8 @@ from appliance.system.checksummed import Absent
 from tests.unit.aggregation.layouts import materialize
 from tests.unit.federation.sealed.test_jobs import Pair, modified_base, run_round
 
+pytestmark = pytest.mark.slow
+
 
 def send_update(pair: Pair, update: FinishedUpdate) -> dict[str, Array]:
     """Deliver an update that must be accepted; return the tensors that the strategy receives."""
@@ -137,7 +139,6 @@ def test_residual_is_not_carried_into_other_study(int8: Pair) -> None:
     assert stored_residual(int8) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("crash_at", [1, 2, 3])
 def test_crash_at_any_write_leaves_old_or_new_residual(
     int8: Pair, monkeypatch: pytest.MonkeyPatch, crash_at: int
@@ -189,7 +190,6 @@ def corrupt_residual_file(pair: Pair) -> None:
     (pair.directory / "residual").write_bytes(b"rubbish")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "logged"),
     [

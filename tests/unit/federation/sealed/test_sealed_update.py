@@ -13,6 +13,8 @@ from appliance.protocol.settings import Aggregation, StrategyName
 from appliance.system import temp_files
 from tests.unit.federation.sealed.test_jobs import Pair, add_updates, modified_base
 
+pytestmark = pytest.mark.slow
+
 
 def update_files(pair: Pair) -> list[Path]:
     """Return the aggregator's open files that hold updates."""

@@ -27,13 +27,14 @@ from tests.unit.federation.secagg.sites import (
     updates,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[1, 2])
 def protocol(request: pytest.FixtureRequest) -> int:
     return request.param
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dead", [(), ("node3", "node4")])
 def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(
     tmp_path: Path, protocol: int, dead: tuple[str, ...]

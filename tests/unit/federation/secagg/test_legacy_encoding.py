@@ -25,6 +25,8 @@ from tests.unit.federation.secagg.sites import (
     updates,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("spread", "warns"), [(0.1, False), (100.0, True)])
 def test_site_warns_when_update_is_clipped(

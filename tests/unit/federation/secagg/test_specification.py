@@ -131,6 +131,7 @@ def sites(tmp_path: Path) -> Sites:
     return sites
 
 
+@pytest.mark.slow
 def test_masked_update_of_protocol_1_unmasks_as_specified(sites: Sites) -> None:
     spec = Specification(sites)
     assert spec.id == spec.cohort.id

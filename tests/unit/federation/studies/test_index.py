@@ -14,6 +14,8 @@ from tests.unit.federation.rounds.entries import Log
 
 POLICY = Models(keep=2, hourly=1, daily=1)
 
+pytestmark = pytest.mark.slow
+
 
 def _indexed_facts(studies):
     index = studies.index

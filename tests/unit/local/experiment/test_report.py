@@ -117,6 +117,7 @@ def test_terminal_output_is_plain_text_within_80_columns(tmp_path: Path) -> None
     assert RESULT.findings[0] in text
 
 
+@pytest.mark.slow
 def test_unwritable_output_directory_error_suggests_out_flag(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(OperatorError, match=r"file/results: .*\(Not a directory\); .* --out"):

@@ -29,6 +29,8 @@ from tests.simulated.raft.keys import VirtualKeys
 
 NODE = "node1"
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -172,6 +172,7 @@ HOSTILE_METRICS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(HOSTILE_METRICS, min_size=4, max_size=4), st.sampled_from(["binary", "regression", "other"]))
 def test_any_reports_give_finite_estimates(reported, outcome):
     pooled, *sites = reported

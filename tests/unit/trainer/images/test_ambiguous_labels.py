@@ -26,6 +26,8 @@ from tests.unit.trainer.images.test_task import run
 
 FILES = [f"{i}.png" for i in range(40)]
 
+pytestmark = pytest.mark.slow
+
 
 def patients(datasets):
     return {image.group for image in (*datasets.training.images, *datasets.validation.images)}

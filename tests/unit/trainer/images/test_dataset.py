@@ -18,6 +18,8 @@ from appliance.trainer.images.dataset import load_datasets, read_images
 from appliance.trainer.images.directory import list_images
 from tests.unit.trainer.images.samples import save, write_classes
 
+pytestmark = pytest.mark.slow
+
 
 def names(dataset):
     return {Path(each.path).name for each in dataset.images}

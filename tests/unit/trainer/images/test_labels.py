@@ -229,6 +229,7 @@ def test_positive_class_is_recognized_or_questioned(classes, is_known):
     assert drafted()["classes"] == classes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE])
 def test_copies_are_counted_and_share_a_side_in_a_new_study(mode):
     write([f"{'ab'[i % 2]}/{i}.png" for i in range(40)])

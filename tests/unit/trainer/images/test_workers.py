@@ -15,6 +15,8 @@ from tests.unit.trainer.images.samples import write_classes
 
 ORDER = torch.tensor([7, 3, 3, 19, 0, 12, 5, 18, 1, 9, 14, 2, 16])
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def files(tmp_path):

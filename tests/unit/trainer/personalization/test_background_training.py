@@ -29,6 +29,8 @@ from tests.unit.trainer.personalization.test_local_model import (
     store_as_earlier_release,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class FakeTaskProcess:
     """A fake task process that hosts the background trainer."""

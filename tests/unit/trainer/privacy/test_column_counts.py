@@ -61,6 +61,7 @@ def test_site_with_another_unit_does_not_set_the_scale():
     assert ((stds > 3) & (stds < 40)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("values", "share"), [((1, 2, 3, 4, 5), 0.35), ((0, 1), 0.1), ((1, 2), 0.1)])
 def test_large_placeholder_does_not_set_the_scale(values, share):
     rng = np.random.default_rng(0)

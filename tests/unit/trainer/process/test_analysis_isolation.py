@@ -60,6 +60,7 @@ def test_helper_runs_only_if_it_is_pinned(run, first, later):
     assert run(source, files={"isolation_helper.py": compute_digest(HELPER.encode())}) == [2]
 
 
+@pytest.mark.slow
 def test_lazily_imported_helper_keeps_the_state_of_its_own_run(run):
     source = """
 def analysis(rows, options):

@@ -154,6 +154,7 @@ def test_trees_predict_class_prior_with_too_little_data(classes: int, count: int
     )
 
 
+@pytest.mark.slow
 def test_unseen_class_gets_small_positive_probability() -> None:
     tabular_task = task(4, 600, seen=3)
     content = fit(tabular_task)
@@ -162,6 +163,7 @@ def test_unseen_class_gets_small_positive_probability() -> None:
     assert 1e-5 < predicted[:, 3].min() <= predicted[:, 3].max() < 0.01
 
 
+@pytest.mark.slow
 def test_fit_trees_returns_promptly_when_stopped() -> None:
     tabular_task, before = task(5, 100_000), threading.active_count()
     started = time.monotonic()

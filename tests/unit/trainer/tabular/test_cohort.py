@@ -37,6 +37,8 @@ DERIVED = {
     "year": {"of": "seen", "cuts": ["2021-01-01"], "names": ["2020", "2021"]},
 }
 
+pytestmark = pytest.mark.slow
+
 
 def patients(zone="Europe/Berlin"):
     """``x`` is the row's number. Row 100 is seen at midnight of 1 January 2021."""
@@ -91,7 +93,6 @@ def test_training_has_the_rows_that_an_analysis_counts(tmp_path, where, expected
     assert trained == counted(data, where) == ROWS[expected].tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/St_Johns", "Asia/Kolkata", None])
 def test_date_is_compared_in_the_zone_of_its_column(tmp_path, zone, suffix):

@@ -178,6 +178,7 @@ def test_threshold_needs_two_classes(tmp_path, options):
         run_csv(tmp_path, "x\n1\n", options, threshold=0.5)
 
 
+@pytest.mark.slow
 def test_batches_shrink_as_the_encoded_rows_widen(tmp_path):
     names, sizes, forward = [f"c{index}" for index in range(10)], [], Encoder.forward
 

@@ -21,6 +21,8 @@ COLUMNS = ["dose", "ward", "seen", "sick", "cost"]
 SPLIT = {"columns": COLUMNS}
 OPTIONS = {"label": "sick", "classes": ["no", "yes"], "numbers": ["tag"], "split": SPLIT, "reader": 2}
 
+pytestmark = pytest.mark.slow
+
 
 def visits(count=300):
     """Return rows whose first feature, ``tag``, shows where each went."""
@@ -93,7 +95,6 @@ def test_sides_and_keys_do_not_depend_on_features_or_label(load, split):
     assert set(other.identity.validation.rows) == set(first.identity.validation.rows) - set(other.identity.unused)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE])
 @pytest.mark.parametrize("site", [{}, {"decimal": ","}])
 @pytest.mark.parametrize("write", [write_german, write_parquet, write_workbook])

@@ -72,6 +72,7 @@ def test_column_sums_of_subset_hide_exact_row_count(tmp_path: Path) -> None:
     assert part.pooled_statistics()[2:] == pytest.approx(whole.pooled_statistics()[2:], rel=0.05)
 
 
+@pytest.mark.slow
 def test_trained_model_predicts_new_file(tmp_path: Path) -> None:
     trainer = Trainer(Training(epochs=8, learning_rate=0.01), make(write(tmp_path / "t.csv", 1000)))
     model = with_statistics(trainer.initial_model(), trainer.column_sums().pooled_statistics())

@@ -57,6 +57,7 @@ def test_lightgbm_violates_no_constraint_on_either_side_of_any_edge(classes, see
         assert changes.max() > 0
 
 
+@pytest.mark.slow
 def test_categorical_split_lists_its_shorter_side_and_predicts_the_same():
     forest = grown(2, {})
     booster = export(forest, {})

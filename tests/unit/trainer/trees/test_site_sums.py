@@ -55,6 +55,7 @@ def trained(request):
     return task, options, models
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("many_rows", [0, ROWS + 1], ids=["subtraction", "one-pass"])
 def test_histograms_by_either_method_equal_plain_sums(trained, many_rows, monkeypatch):
     monkeypatch.setattr("appliance.trainer.trees.histograms._MANY_ROWS", many_rows)

@@ -30,6 +30,7 @@ def keygen_process(delay_s: float) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
             process.kill()
 
 
+@pytest.mark.slow
 def test_background_request_is_served_after_idle_delay() -> None:
     with keygen_process(IDLE_DELAY_S) as (requests, keys):
         started_at = time.monotonic()
@@ -50,6 +51,7 @@ def test_urgent_request_skips_idle_delay_and_flushes_earlier_requests() -> None:
         assert all(_read_key(keys) for _ in range(2))
 
 
+@pytest.mark.slow
 def test_each_key_kind_has_expected_size() -> None:
     with keygen_process(0.0) as (requests, keys):
         requests.write(SHORT + LONG)

@@ -75,6 +75,7 @@ def test_envelope_with_modified_byte_is_rejected(offset: int, mask: int) -> None
         open_envelope(changed, PRIVATE)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(offset=st.integers(0, len(SMALL_PROPOSED) - 1), mask=st.integers(1, 255))
 def test_round_key_envelope_with_modified_byte_is_rejected(offset: int, mask: int) -> None:

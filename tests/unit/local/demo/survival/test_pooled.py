@@ -7,6 +7,7 @@ from appliance.local.demo.survival import pooled
 from appliance.local.demo.survival.patients import HAZARD_RATIOS, design_matrix, generate_patients
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Starting with pandas version 4")  # from lifelines
 def test_cox_and_kaplan_meier_equal_lifelines():
     lifelines, pd = pytest.importorskip("lifelines"), pytest.importorskip("pandas")
