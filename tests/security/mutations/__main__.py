@@ -23,7 +23,8 @@ from tests.security.mutations.checks import Caught, Checks, checks_for
 from tests.security.mutations.mutation import Mutation
 
 ROOT = Path(__file__).resolve().parents[3]
-PARTS = ("appliance", "tests", "pyproject.toml")
+COPIED = ("appliance", "tests")
+"""The rest of the checkout is only linked. Tests import benchmarks, and read examples and pages."""
 WORKERS = 2
 
 
@@ -31,11 +32,12 @@ WORKERS = 2
 def source_copy() -> Iterator[Path]:
     """Yield a temporary copy of the code, with its bytecode: most checks take less time than compiling it."""
     with tempfile.TemporaryDirectory(prefix="mutation-") as directory:
-        for part in PARTS:
-            if (ROOT / part).is_dir():
-                shutil.copytree(ROOT / part, Path(directory) / part)
+        for part in ROOT.glob("[!.]*"):
+            target = Path(directory) / part.name
+            if part.name in COPIED:
+                shutil.copytree(part, target)
             else:
-                shutil.copy(ROOT / part, directory)
+                target.symlink_to(part)
         yield Path(directory)
 
 
