@@ -16,6 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.sdk.client import NodeApi
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories import HIDDEN_LIBRARIES
 
 WITHIN_S = 120.0
 """Generous: each step takes seconds, but other tests may run in parallel."""
@@ -109,7 +110,7 @@ class Node:
 def environment(code: Path, file: Path | None = None) -> dict[str, str]:
     """Return an environment that imports from ``code``, not from the installed package or the working directory."""
     config = {} if file is None else {"P2PFL_CONFIG": str(file)}
-    return {**os.environ, **config, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}
+    return {**os.environ, **config, "PYTHONPATH": f"{code}:{HIDDEN_LIBRARIES}", "PYTHONSAFEPATH": "1"}
 
 
 def command(*args: str | Path) -> list[str]:

@@ -35,6 +35,7 @@ from tests.compatibility.releases.stored import (
     unpack,
 )
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories import HIDDEN_LIBRARIES
 from tests.ports import free_ports
 
 UNCHANGED = ("version", "round", "digest", "base", "updates", "samples", "rolled_back_to")
@@ -111,7 +112,10 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
 
 @pytest.mark.ci_cases("9558dad6")
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
-def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
+def test_consortium_stored_by_release_loads_and_its_backup_restores(
+    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(HIDDEN_LIBRARIES), prepend=":")
     shutil.unpack_archive(archive, tmp_path, **DATA_FILTER)
     cluster, exported, again = Consortium(tmp_path), tmp_path / "exported", tmp_path / "again"
     expected = json.loads((tmp_path / "expected.json").read_text())

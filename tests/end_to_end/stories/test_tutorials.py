@@ -4,6 +4,7 @@ import contextlib
 import csv
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -13,9 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories import HIDDEN_LIBRARIES
 from tests.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
+HIDE_LIBRARIES = f"PYTHONPATH+=:{shlex.quote(str(HIDDEN_LIBRARIES))}\n"
 
 
 def _blocks(page: str, language: str = "sh") -> list[str]:
@@ -100,7 +103,7 @@ def test_first_project_leads_quietly_from_founding_into_the_second_year(tmp_path
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     script = "".join(_blocks(page)).replace("p2pfl-node member join", "echo y | p2pfl-node member join")
     script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 100/last = 9/' \2\n\1", script)
-    printed = _run_script(script + "wait", tmp_path, within_s=470)
+    printed = _run_script(HIDE_LIBRARIES + script + "wait", tmp_path, within_s=470)
 
     assert _warnings(printed) == []
     assert _count_terminal_lines(printed) <= 300, printed
@@ -126,7 +129,7 @@ def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_p
     assert "".join(commands) == example_data + five_commands, "the README's commands differ from the tutorial's"
     assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
     # The README must put the program on the PATH itself. `wait` returns only if it also stops the nodes.
-    script = ["PATH=/usr/bin:/bin\n", activate, example_data, five_commands, *inspection, stop, "wait"]
+    script = ["PATH=/usr/bin:/bin\n", HIDE_LIBRARIES, activate, example_data, five_commands, *inspection, stop, "wait"]
     printed = _run_script("".join(script), tmp_path, within_s=300)
 
     assert _warnings(printed) == []
