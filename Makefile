@@ -22,7 +22,7 @@ PYTHON ?= $(shell for each in $(VERSIONS:%=python%) python3; do $$each -c '$(IS_
 VENV := .venv
 BIN := $(VENV)/bin
 # Without PEP 517, pip 23.0 prints a deprecation warning for each package that has no wheel.
-INSTALL := PIP_USE_PEP517=1 $(BIN)/python -m pip install --quiet --prefer-binary --constraint constraints.txt
+INSTALL := PIP_USE_PEP517=1 $(BIN)/python -m pip install --quiet --prefer-binary --constraint constraints.txt $(INSTALL_OPTIONS)
 RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
@@ -59,6 +59,7 @@ FLOWER_OLDEST := 1.23.0
 FLOWER_NEWEST := 1.42.0
 # For the apps in the style of Flower's quickstarts. datasets needs an older huggingface_hub than the transformers of .venv allows.
 FLOWER_APP_PACKAGES := flwr-datasets==0.6.1 datasets==4.8.5 huggingface_hub==1.33.0 transformers==5.24.1
+FLOWER_APPS := $(PYTHONS)/flower-newest/.apps
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
 # conda-forge builds Python with profile-guided optimization, as RHEL does. pyenv does not, which slows every test.
@@ -78,9 +79,9 @@ setup: $(READY)
 
 setup-fuzz: $(FUZZER)
 
-# Everything that .ci/run needs, with the downloads in parallel.
+# Everything that .ci/run needs, with the downloads in parallel. Python compiles the modules that the tests import.
 setup-ci: $(CI_PYTHON)
-	$(MAKE) --jobs 4 --keep-going PYTHON="$(CURDIR)/$(CI_PYTHON)" \
+	$(MAKE) --jobs 4 --keep-going PYTHON="$(CURDIR)/$(CI_PYTHON)" INSTALL_OPTIONS=--no-compile \
 		setup setup-debian setup-history setup-flower setup-guests $(ACTIONLINT)
 	$(MAKE) $(BIN)/mkdocs
 
@@ -171,7 +172,7 @@ test: lint-quick
 
 # Tests that only compute would starve the trainers of real clusters, so they run first. The tests of one file may share
 # a cluster. Each run follows also after a failure.
-test-slow: $(READY) $(UPSTREAM)/raftos setup-flower
+test-slow: $(READY) $(UPSTREAM)/raftos setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS))
 	status=0; \
 	$(call pytest,slow) -n 2 --dist loadfile -m "slow and $(MARKS)" --ignore $(END_TO_END) || status=1; \
 	$(call pytest,end-to-end) -n 2 --dist loadgroup -m "slow and not alone and $(MARKS)" $(END_TO_END) --ignore $(END_TO_END)/system || status=1; \
@@ -182,7 +183,7 @@ test-gpu: $(READY)
 	$(call pytest,gpu) $(TWO_WORKERS) -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
 test-release: export CI := true
-test-release: $(FUZZER)
+test-release:
 	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-slow test-gpu test-dependencies test-system test-selinux
 
 # flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
@@ -193,10 +194,13 @@ $(PYTHONS)/flower-%/.ready: Makefile | $(READY)
 	$(@D)/bin/python -m pip install --quiet --prefer-binary flwr==$(if $(filter oldest,$*),$(FLOWER_OLDEST),$(FLOWER_NEWEST))
 	@# The newest also finds the PyTorch, Opacus and scikit-learn of .venv, after its own packages.
 	@test $* = oldest || echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
-	test $* = oldest || $(@D)/bin/python -m pip install --quiet --prefer-binary --no-warn-conflicts flwr==$(FLOWER_NEWEST) $(FLOWER_APP_PACKAGES)
 	@touch $@
 
-test-flower: setup-flower
+$(FLOWER_APPS): $(PYTHONS)/flower-newest/.ready
+	$(@D)/bin/python -m pip install --quiet --prefer-binary --no-warn-conflicts flwr==$(FLOWER_NEWEST) $(FLOWER_APP_PACKAGES)
+	@touch $@
+
+test-flower: setup-flower $(FLOWER_APPS)
 	$(call pytest,flower) -n 2 --dist loadscope -m "not nightly" -k flower $(END_TO_END)/flower $(END_TO_END)/stories tests/results
 
 # $(1): the version of Python, which conda-forge has in its newest patch release; $(2): options of .ci/requirements.py
@@ -236,7 +240,7 @@ check-wheels: $(BIN)/uv
 			--only-binary :all: $(SOURCE_ONLY:%=--no-binary %) >/dev/null || exit 1; done; done
 
 # Each of these commands also runs alone, and each has --help.
-nightly: $(FUZZER) setup-flower
+nightly: $(FUZZER) setup-flower $(FLOWER_APPS)
 	tests/simulated/model_checking/check.sh
 	tests/simulated/model_checking/check.sh large
 	$(BIN)/python -m tests.simulated.raft.chaos --seeds 100000 --processes 2
