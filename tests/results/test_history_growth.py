@@ -128,6 +128,7 @@ def counts(tmp_path_factory):
     return [run_on_virtual_time(_count_work(tmp_path_factory.mktemp("nodes"), copies)) for copies in (1, COPIES)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "work",
     [
@@ -147,6 +148,7 @@ def test_work_does_not_grow_with_finished_studies(counts, work):
     assert many[work] <= 1.05 * few[work]
 
 
+@pytest.mark.release
 def test_review_compares_with_each_finished_study_but_builds_no_view_of_it(counts):
     few, many = counts
     added_studies = 4 * (COPIES - 1)

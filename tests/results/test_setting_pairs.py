@@ -115,7 +115,7 @@ def test_cases_cover_all_accepted_pairs():
 
 
 @pytest.mark.ci_cases(
-    "statistics-sum", "custom-fit-sealed-float16-median-trained", "custom-fit-8.0-sum-int8-fedadam-trained"
+    "statistics-sum", "trees-shared", "network-sum-int8-trained", "custom-fit-8.0-sum-int8-fedadam-trained"
 )
 @pytest.mark.parametrize("case", CASES, ids=_name)
 def test_check_and_simulate_run_or_refuse_a_study(case):

@@ -107,10 +107,10 @@ def check_health_at_every_tick(monkeypatch):
     ("waste", "workload", "kinds"),
     [
         (check_health_at_every_tick, "idle_second", {"calls", "leader_calls"}),
-        pytest.param(verify_twice, "small_round", {"signatures"}, marks=pytest.mark.release),
-        pytest.param(sync_twice, "small_round", {"fsyncs"}, marks=pytest.mark.release),
-        pytest.param(send_twice, "small_round", {"messages", "sent_kb", "busiest_kb"}, marks=pytest.mark.release),
-        pytest.param(hash_models_twice, "large_round", {"hashed_kb"}, marks=pytest.mark.release),
+        (verify_twice, "small_round", {"signatures"}),
+        (sync_twice, "small_round", {"fsyncs"}),
+        (send_twice, "small_round", {"messages", "sent_kb", "busiest_kb"}),
+        (hash_models_twice, "large_round", {"hashed_kb"}),
     ],
 )
 def test_wasteful_build_exceeds_recorded_counts(waste, workload, kinds, tmp_path, monkeypatch):

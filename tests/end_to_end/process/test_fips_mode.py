@@ -100,6 +100,7 @@ def test_digit_classifier_trains_with_sealed_updates(cluster, name):
     train(cluster, name, "digits", {"task.name": name, **SEALED})
 
 
+@pytest.mark.release
 def test_statistics_finish_and_write_report_and_figures(cluster):
     columns = ("--label", "y", "--time", "days", "--term", "a")
     cluster.run("study", "new", "survival", "--template", "statistics", "--data", "table", *columns, "--yes")

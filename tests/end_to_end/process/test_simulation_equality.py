@@ -138,6 +138,7 @@ def test_images(cluster):
     compare(cluster, "images", task=task, privacy=SHARED, rounds={"last": 1})
 
 
+@pytest.mark.release
 def test_plugin_with_local_layers_and_state_between_rounds(cluster):
     compare(cluster, "plugin", task=plugin_task())
 

@@ -127,7 +127,7 @@ def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.release), "sum"])
+@pytest.mark.parametrize("exchange", ["sealed", "sum"])
 def test_site_trains_study_only_after_approval(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(3, exchange=exchange))
     manual_approver = cluster["node2"]

@@ -146,6 +146,7 @@ def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_p
     assert sum(row["repaid"] == row["repaid_predicted"] for row in rows) > 0.9 * len(rows)
 
 
+@pytest.mark.release
 def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) -> None:
     """The tests' environment has lifelines already. The page's other options run as a second study."""
     page = "tutorials/statistics.md"

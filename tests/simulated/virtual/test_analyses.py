@@ -205,6 +205,7 @@ async def test_site_whose_result_differs_is_named(tmp_path):
         assert not state(cluster).progress.analysis.has_result
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_training_continues_if_the_stop_of_a_disagreement_is_never_committed(tmp_path):
     rows = {**ROWS, "node2": np.array([1.0, 2e3])}

@@ -50,6 +50,7 @@ def voters_seen_by_others(cluster, adversary):
     return {tuple(sorted(raft.voters.voters)) for raft in rafts}
 
 
+@pytest.mark.release
 @BOTH_PROTOCOLS
 @on_virtual_time
 async def test_leader_cannot_demote_voter_to_learner(tmp_path, protocol):
@@ -73,6 +74,7 @@ async def test_membership_payload_in_no_op_entry_is_rejected(tmp_path):
         assert not [entry for log in logs for entry in log.entries(1, log.commit) if entry.kind == "no-op"]
 
 
+@pytest.mark.release
 @BOTH_PROTOCOLS
 @pytest.mark.parametrize("as_learner_first", [False, True])
 @on_virtual_time

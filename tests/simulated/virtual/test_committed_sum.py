@@ -35,6 +35,7 @@ async def test_deleting_a_study_while_its_sum_is_unmasked_delays_no_other(tmp_pa
         await cluster.until(lambda: cluster.lineage[-1].study == "other" and cluster.lineage[-1].updates, within_s=5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["pause", "stop"])
 @on_virtual_time
 async def test_masked_sum_of_a_halted_study_does_not_block_the_next_study(tmp_path, command):

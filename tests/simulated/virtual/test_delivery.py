@@ -12,6 +12,7 @@ from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("mode", "encoding"), [("direct", "int8"), ("broadcast", "float16")])
 @on_virtual_time
 async def test_all_updates_arrive_in_each_delivery_mode_and_encoding(

@@ -36,6 +36,7 @@ async def assert_unconfirmed(cluster, site, *requests):
             await submit_request(cluster, site, request)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("protocol", [1, 2])
 @on_virtual_time
 async def test_request_fails_if_leader_commits_nothing(tmp_path, monkeypatch, protocol):

@@ -63,6 +63,7 @@ def change_messages(cluster, name, change):
     vars(mesh)["send"] = send_changed
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_invalid_sums_pause_study_which_trains_all_its_rounds_once_site_is_removed(tmp_path):
     """Under protocol 3, the same-cohort rule outlasts the removal, and a new study continues from the model."""
@@ -141,6 +142,7 @@ async def test_contradictory_counts_are_reported_on_every_node(tmp_path):
         assert all("fault-metrics" in {each.kind for each in node.status().problems} for node in cluster.up.values())
 
 
+@pytest.mark.release
 @WITH_AND_WITHOUT_SITE_METRICS
 @on_virtual_time
 async def test_study_ends_although_training_repeats_its_model(tmp_path, privacy):

@@ -40,6 +40,7 @@ async def test_amnesia_fault_does_not_overwrite_committed_models(tmp_path: Path,
         await cluster.until(lambda: not cluster.faults())
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_erased_log_is_replicated_again_and_counts_towards_quorum(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=Rounds(interval_s=10.0, deadline_s=60.0)) as cluster:

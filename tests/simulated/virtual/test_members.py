@@ -108,6 +108,7 @@ async def test_added_node_that_never_starts_does_not_block_rounds(tmp_path: Path
         assert cluster[leader].members().voters.keys() == set(FOUNDERS)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rounds_continue_during_membership_changes(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=LONG_DEADLINE, start=False) as cluster:

@@ -70,6 +70,7 @@ def ledger_rounds(state: Path) -> int:
     return int(account["spent"]["rounds"])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) -> None:
     rounds, privacy = Rounds(last=100, interval_s=3.0, deadline_s=60.0), Privacy(trusted_sites=True, epsilon=50.0)

@@ -78,6 +78,7 @@ async def test_study_requests_apply_exactly_once_despite_leader_crash(tmp_path: 
         assert [info.study.name for info in cluster[await cluster.wait_for_leader()].studies()] == ["toy"]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rollback_applies_exactly_once_despite_leader_crash(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, start=False) as cluster:

@@ -50,6 +50,7 @@ def send_shares_until(is_over: Callable[[], bool]) -> Callable[..., None]:
     return send_unmask_shares
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("privacy", [SUM, Privacy("sum", site_metrics="shared")])
 @on_virtual_time
 async def test_rounds_commit_and_lineage_records_their_cohorts(tmp_path: Path, privacy: Privacy) -> None:
@@ -178,6 +179,7 @@ async def test_protocol_1_rolls_back_rather_than_reuse_base_model_with_different
         assert skipped.because == f"on version {rollback.version}, nobody can train again without {missing}"
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_finishes_after_final_rollback_despite_missing_site(tmp_path: Path) -> None:
     """Only the same cohort may evaluate this model again, so the evaluation is skipped."""

@@ -74,7 +74,7 @@ def connects(source: SiteNamespace, target: SiteNamespace) -> bool:
         return subprocess.run(command, check=False, capture_output=True).returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_link_is_limited_in_both_directions_and_removed_afterwards() -> None:
     with limited_network([Link(1000), Link(8)]) as (fast, slow):
         assert 1 < measure_tcp_mbit(fast, slow, 0.5) < 10
@@ -125,7 +125,7 @@ def test_unknown_congestion_control_is_an_error() -> None:
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_all_reduce_on_plain_tcp_is_limited_by_the_links() -> None:
     with limited_network([Link(20)] * 3) as sites:
         round_s = measure_all_reduce_s(sites, 1.5, warm_up=1, rounds=1, timeout_s=60)

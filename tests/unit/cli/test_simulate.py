@@ -40,7 +40,6 @@ def banks(tmp_path: Path) -> list[Data]:
     return datasets
 
 
-@pytest.mark.release
 def test_simulation_pools_column_statistics_and_converges_reproducibly(banks: list[Data], tmp_path: Path) -> None:
     simulation = Simulation(LOANS, banks, tmp_path)
     pooled = parse_model(simulation.initial_model, read_network_layout(simulation.initial_model))["0.pooled"]

@@ -150,7 +150,6 @@ def test_key_that_is_not_reproduced_is_named_only_if_it_is_set(line):
     assert line.split()[0] in simulate(*SHARDS)
 
 
-@pytest.mark.release
 def test_sealed_updates_are_compressed_and_their_error_ends_with_the_run():
     write()
     (exact,) = last_models()
@@ -177,7 +176,6 @@ def test_local_layers_and_the_state_of_a_task_end_with_the_run():
     assert first == second
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("nodes")
 def test_process_and_workspace_of_a_script_end_with_the_run():
     write_script(0.0)

@@ -22,7 +22,7 @@ from tests.unit.protocol.test_messages import mesh, to_leader, to_participant
 DIGEST: Digest = "sha256:" + "0" * 64
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(mesh | to_leader | to_participant)
 def test_joined_parts_equal_plain_encoding(message: MeshMessage | Update | ModelReply) -> None:
     assert b"".join(encode_parts(message)) == encode(message)

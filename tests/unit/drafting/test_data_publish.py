@@ -132,7 +132,6 @@ def test_key_is_a_group_only_if_nearly_all_rows_have_it(site, missing, is_group)
     assert columns["country"].values == ("se",)
 
 
-@pytest.mark.release
 def test_worker_process_gives_the_same_description(site, monkeypatch):
     expected = site.publish("--exclude", "died")
     monkeypatch.setattr(runner, "_start_worker", lambda *_, **__: child_worker(""))

@@ -296,7 +296,7 @@ STUDIES = st.builds(
 )
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @given(STUDIES)
 def test_study_and_digest_round_trip_through_toml_msgpack_and_json(study: Study) -> None:
     """The study that an operator approves is therefore the one that the trainer runs."""

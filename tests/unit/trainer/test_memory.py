@@ -58,7 +58,6 @@ def trainer() -> Trainer:
     return trainer
 
 
-@pytest.mark.release
 def test_loading_model_is_exact_and_makes_no_copy(trainer: Trainer) -> None:
     weights = np.random.default_rng(0).random((WIDTH, WIDTH), np.float32)
     model = serialize({"weight": weights}, trainer.layout)
@@ -66,6 +65,7 @@ def test_loading_model_is_exact_and_makes_no_copy(trainer: Trainer) -> None:
     assert np.array_equal(parse(trainer.network.to_bytes(), trainer.layout)["weight"], weights)
 
 
+@pytest.mark.release
 def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(trainer: Trainer, tmp_path: Path) -> None:
     session = Session(trainer, 0.5, tmp_path, iter(range(1000)).__next__)  # a checkpoint is due after every batch
     order = WorkOrder("train", 1, BASE, STUDY)

@@ -121,7 +121,7 @@ def find_violation(directory, study, seed):
     return None
 
 
-@pytest.mark.ci_cases("few columns-1")
+@pytest.mark.ci_cases("columns-0", "few columns-1", "group-0")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_validates_no_trained_row_and_trains_no_removed_row(tmp_path, study, seed):
@@ -171,11 +171,7 @@ def test_random_history_with_other_settings_and_ids_validates_no_trained_row_una
         trained |= set(site.training)
 
 
-@pytest.mark.ci_cases(
-    "appliance.trainer.evaluation.side_rules-count_missing-<lambda>-columns-a trained row validates",
-    "DatasetWatch-has_changed-<lambda>-columns-a removed row is used",
-)
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("owner", "rule", "replacement", "study", "violation"),
     [

@@ -135,7 +135,6 @@ def test_only_personalized_prediction_leaves_out_rows_that_the_local_model_has_t
     assert predict_table(site) == (unseen, False)
 
 
-@pytest.mark.release
 def test_prediction_warns_of_edited_rows_that_a_private_study_has_validated_on(tmp_path):
     site = started(tmp_path, privacy={"epsilon": 50.0})
     site.run(aged(ROWS))

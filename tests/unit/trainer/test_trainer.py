@@ -314,7 +314,7 @@ def test_thread_count_follows_machine_settings() -> None:
         torch.set_num_threads(before)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_training_imports_neither_torch_compiler_nor_torchvision() -> None:
     """They would use 150 MB of a node's memory budget of 400 MB."""
     script = (

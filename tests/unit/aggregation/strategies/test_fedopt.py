@@ -90,9 +90,6 @@ def random_rounds(layout: ModelLayout, count: int) -> list[Updates]:
     ]
 
 
-@pytest.mark.ci_cases(
-    "small-config0", "small-config1", "small-config2", "small-config3", "small-config4", "small-config5"
-)
 @pytest.mark.parametrize(
     "config",
     [

@@ -55,7 +55,6 @@ def test_every_configurable_strategy_name_has_implementation() -> None:
     assert [min_updates(name, 2) for name in NAMES] == [1, 5, 5, 7, 5, 1, 1, 1]
 
 
-@pytest.mark.ci_cases("norm-clipping")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @given(updates=st.lists(st.tuples(models(FINITE), COUNTS), min_size=5, max_size=8), base=models(FINITE))
@@ -70,7 +69,7 @@ def test_valid_updates_aggregate_to_valid_model(name: str, updates: Updates, bas
     parse_update(serialize({tensor.name: aggregated[tensor.name] for tensor in SMALL}, SMALL), SMALL)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ROBUST)
 @given(
     updates=st.lists(st.tuples(models(FINITE), COUNTS), min_size=5, max_size=8),

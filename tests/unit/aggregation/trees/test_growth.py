@@ -69,14 +69,14 @@ def test_placeholder_leaves_bins_for_the_real_values(rows, mean, std, placeholde
     assert np.bincount(np.searchsorted(forest.bins[0, : forest.bin_counts[0] - 2], x[:, 0])).max() < 0.08 * rows
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_histograms_of_wide_table_with_many_classes_are_limited():
     forest = grown(30, 2, numbers=400)
     forest = dataclasses.replace(forest, columns=np.where(np.arange(64) >= 54, UNDECIDED, forest.columns))
     assert 500_000 < round_query(forest).size <= 1_000_000
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_damaged_model_is_rejected_or_can_grow():
     arrays, rng, rejected = grown(2, 4).to_arrays(), np.random.default_rng(0), 0
     for name in [*arrays] * 15:

@@ -280,7 +280,7 @@ sys.stdout.buffer.write(recompute(statistics, json.loads(sys.argv[1]), Transcrip
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_replay_with_other_cpu_kernels_gives_the_same_bytes():
     analyses = [{"method": "summary", "by": "arm"}, CURVES, *(model(each, ["x", "z", "stage"]) for each in OUTCOMES)]
     transcript = analyze(PATIENTS, *analyses, **DECLARED).transcript

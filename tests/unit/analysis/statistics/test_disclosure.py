@@ -52,7 +52,6 @@ def test_number_with_few_values_other_than_0_is_not_summed(size):
     assert discloses_sum(outcome, frame.x) == (size == 10)
 
 
-@pytest.mark.ci_cases("arm-10")
 @pytest.mark.parametrize("size", [1, 9, 10])
 @pytest.mark.parametrize("column", ["y", "arm"])
 def test_few_incomplete_rows_or_rows_without_a_group_affect_no_total(column, size):

@@ -39,7 +39,6 @@ def test_small_subgroup_and_the_next_smallest_have_no_estimate(method, small):
     assert outcome.tables[method].columns == analyze(frame, model(method), **COLUMNS).tables[method].columns
 
 
-@pytest.mark.ci_cases("cox-9", "cox-20")
 @pytest.mark.parametrize("small", [1, 9, 20])
 @pytest.mark.parametrize("method", OUTCOMES)
 def test_small_site_and_the_next_smallest_have_no_estimate(method, small):

@@ -40,7 +40,7 @@ def test_stdout_on_full_disk_gives_one_line_error(node: Path, answer: list[str],
     )
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_closed_pipe_ends_command_quietly() -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)

@@ -80,6 +80,7 @@ async def test_status_is_polled_once_for_all_clients(tmp_path: Path) -> None:
         assert node.looked - before <= polls + 1
 
 
+@pytest.mark.slow
 async def test_clients_beyond_limit_get_503(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "MAX_CLIENTS", 2)
     async with served(FakeNode(), tmp_path) as port:

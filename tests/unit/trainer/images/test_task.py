@@ -162,7 +162,6 @@ def test_differential_privacy_rejects_patients_and_batch_norm(options, error):
     assert (error or "can run") in run("check", "s.toml", *CONFIG, status=int(bool(error)))
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("sites")
 def test_augmentation_changes_only_training_and_resumes_exactly_with_any_workers():
     run("study", "new", "s", *SMALL, *CONFIG)

@@ -150,7 +150,6 @@ def test_offset_minimizes_study_loss(kind):
     assert loss.upweighted_classes == ([] if kind is Sums else [1])
 
 
-@pytest.mark.release
 def test_early_stopping_on_noise_gives_no_out_of_fold_advantage():
     """Of 200 random epochs, one is far better than the mean on all samples, but not on those it wasn't chosen on."""
     rows, random = samples(20), torch.Generator().manual_seed(0)

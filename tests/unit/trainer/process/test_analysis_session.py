@@ -123,7 +123,6 @@ def test_file_may_be_saved_again_once_all_columns_are_used(site):
     assert site.finish() == {"a": [3], "b": [30]}
 
 
-@pytest.mark.release
 def test_study_that_starts_again_uses_the_present_rows(site):
     site.finish()
     site.transcript = Transcript(site.study.digest)

@@ -68,6 +68,7 @@ def test_service_allows_time_for_checkpoint() -> None:
     assert int(re.search(r"^TimeoutStopSec=(\d+)$", unit, re.MULTILINE)[1]) > supervisor.CHECKPOINT_TIMEOUT_S
 
 
+@pytest.mark.release
 def test_supervisor_imports_run_no_tensor_operations() -> None:
     """PyTorch's runtime state does not survive a fork: the task process would crash with SIGSEGV."""
     code = """

@@ -170,6 +170,7 @@ def test_trainer_works_for_older_node_and_logs_its_device(
     assert trainer.log.read_text().count("uses the device") == 1
 
 
+@pytest.mark.release
 def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: TrainerProcess) -> None:
     trainer.approvals.add(trainer.study, "alice")
     first = trainer.execute("first")

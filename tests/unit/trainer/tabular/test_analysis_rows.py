@@ -121,7 +121,7 @@ def test_columns_are_parsed_together_and_never_from_a_changed_file(read, tmp_pat
         partial.numbers("y")
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_analyses_need_no_pytorch():
     code = (
         "import sys, appliance.trainer.process.analysis_session, appliance.trainer.tabular.analysis_rows\n"

@@ -32,7 +32,7 @@ def test_long_message_adds_only_its_own_blocks():
     assert sum(len(call.args[0]) for call in to_words.call_args_list) == 1000 + 50
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_many_messages_need_little_more_memory_than_their_digests():
     tracemalloc.start()
     try:

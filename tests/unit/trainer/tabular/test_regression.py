@@ -110,7 +110,7 @@ def test_federated_regression_reaches_noise_floor(tmp_path: Path) -> None:
     assert last.own["RMSE"] == pytest.approx(100, rel=0.25)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_exported_program_returns_prediction_and_interval(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 200))
     _, model = trained(task, epochs=1)

@@ -156,7 +156,6 @@ def test_every_sum_has_fresh_share_of_noise(label, rounds, sites):
     assert (difference / sizes).var() / 2 == pytest.approx(1 / 4, rel=0.1)
 
 
-@pytest.mark.release
 def test_late_site_gets_bins_and_cached_scores_follow_rollbacks(sites):
     study = make_study("binary", numbers=[])
     trainers, tester = [make_trainer(study, site) for site in sites[:2]], make_trainer(study, sites[3])
