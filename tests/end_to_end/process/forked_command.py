@@ -56,8 +56,7 @@ class ForkedCommand(subprocess.Popen):
         pipes = parameters[10:16]
         if environment is None:
             environment = os.environ
-        variables = _startup_variables(environment)
-        if command[: len(PROGRAM)] != PROGRAM or variables != _startup_variables(os.environ):
+        if not _can_fork(command, environment):
             super()._execute_child(*parameters)
             return
 
@@ -71,7 +70,7 @@ class ForkedCommand(subprocess.Popen):
         streams = [number if given == -1 else given for number, given in enumerate([stdin, stdout, stderr])]
         modules = TRAINER_MODULES if arguments[0] in TRAINER_COMMANDS else NODE_MODULES
 
-        self.pid = _fork(modules, variables, request, streams)
+        self.pid = _fork(modules, _startup_variables(environment), request, streams)
         self._child_created = True
         self._close_pipe_fds(*pipes)
 
@@ -84,6 +83,14 @@ def run_forked(command, *, stderr=subprocess.PIPE, cwd=None, env=None) -> subpro
         finally:
             process.kill()  # after the test's timeout
     return subprocess.CompletedProcess(process.args, process.returncode, output, errors)
+
+
+def _can_fork(command, environment):
+    if command[: len(PROGRAM)] != PROGRAM:
+        return False
+    if "PYTHONSAFEPATH" in environment:
+        return False  # the fork server imports from the checkout, which is its working directory
+    return _startup_variables(environment) == _startup_variables(os.environ)
 
 
 def _startup_variables(environment):
