@@ -31,8 +31,11 @@ async def read(mesh, start=0, stop=None, blob_id=ID):
 
 
 @contextlib.asynccontextmanager
-async def unreliable_route(cluster, mesh, *, cut_after: int, is_silent: bool = False):
-    """Route a mesh's requests to node0 through a proxy, which ends or forgets each connection after some bytes."""
+async def unreliable_route(cluster, mesh, *, cut_after: int, is_silent: bool = False, chunk_s: float = 0.0):
+    """Route a mesh's requests to node0 through a proxy, which ends or forgets each connection after some bytes.
+
+    The proxy takes ``chunk_s`` for each chunk of up to 64 KiB.
+    """
     target, carried, tasks = cluster.members["node0"], [], set()
 
     async def copy(reader, writer, limit):
@@ -41,6 +44,7 @@ async def unreliable_route(cluster, mesh, *, cut_after: int, is_silent: bool = F
             await writer.drain()
             limit -= len(chunk)
             carried.append(len(chunk))
+            await asyncio.sleep(chunk_s)
 
     async def forward(reader, writer):
         tasks.add(asyncio.current_task())
@@ -97,6 +101,17 @@ async def test_pull_resumes_after_each_cut_or_forgotten_connection(cluster, monk
     ):
         assert await read(mesh) == CONTENT
         assert mesh.transfers.meter.received["node0"] == len(CONTENT)
+
+
+async def test_slow_pull_that_makes_progress_outlasts_the_timeout(cluster, monkeypatch):
+    monkeypatch.setattr(blobs, "SILENCE_TIMEOUT_S", 1.0)
+    chunk_s = 3 * blobs.SILENCE_TIMEOUT_S / (len(CONTENT) / 65536)
+    async with (
+        cluster.mesh("node0", open_blob=open_blob),
+        cluster.mesh("node1") as mesh,
+        unreliable_route(cluster, mesh, cut_after=2**40, chunk_s=chunk_s),
+    ):
+        assert await read(mesh) == CONTENT
 
 
 async def test_blob_that_takes_long_to_compute_is_not_silence(cluster, monkeypatch):
