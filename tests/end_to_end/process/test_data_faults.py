@@ -5,6 +5,7 @@ import csv
 import re
 import runpy
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -50,7 +51,7 @@ def write_with_fault(source, fault):
 def cluster(tmp_path_factory):
     """Three hospitals, with a dataset for each fault."""
     folder = tmp_path_factory.mktemp("faults")
-    with contextlib.chdir(folder):
+    with contextlib.chdir(folder), mock.patch("sys.argv", [EXAMPLE.name]):
         runpy.run_path(str(EXAMPLE))
 
     with contextlib.closing(BundleCluster(folder, len(HOSPITALS), accept_code=False)) as cluster:
@@ -127,11 +128,11 @@ CASES = [
     ("swapped", "descriptions", "sex", ["status"]),
     ("unit", "descriptions", "blood_pressure", ["status"]),
     ("recoded", "table", "sex", ["check", "approve"]),
-    pytest.param("clean", "table", "", [], marks=pytest.mark.release),
-    pytest.param("swapped", "table", "sex", ["status"], marks=pytest.mark.release),
-    pytest.param("unit", "table", "blood_pressure", ["status"], marks=pytest.mark.release),
-    pytest.param("recoded", "descriptions", "sex", ["draft", "status"], marks=pytest.mark.release),
-    pytest.param("dropped", "descriptions", "max_heart_rate", ["draft"], marks=pytest.mark.release),
+    ("clean", "table", "", []),
+    ("swapped", "table", "sex", ["status"]),
+    ("unit", "table", "blood_pressure", ["status"]),
+    ("recoded", "descriptions", "sex", ["draft", "status"]),
+    ("dropped", "descriptions", "max_heart_rate", ["draft"]),
 ]
 
 
