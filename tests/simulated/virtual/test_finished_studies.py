@@ -63,7 +63,6 @@ class Page:
         return {entry["view"]["name"] for entry in event["changed"]}
 
 
-@pytest.mark.release
 @on_virtual_time
 async def test_only_the_studies_that_a_request_changes_are_sent_again(tmp_path):
     async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:

@@ -204,7 +204,6 @@ async def test_trial_is_skipped_if_it_would_delay_another_study(tmp_path, reason
         assert not cluster.faults()
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("copies", [[], ["copy"]], ids=["alone", "beside a copy"])
 @on_virtual_time
 async def test_node_that_catches_up_before_its_model_is_ready_skips_a_deleted_trial(tmp_path, copies):

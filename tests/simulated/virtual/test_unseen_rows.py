@@ -152,7 +152,6 @@ async def test_member_that_joined_after_the_parent_finished_is_external(tmp_path
         assert not notes_on_others(exam)
 
 
-@pytest.mark.release
 @on_virtual_time
 async def test_evaluation_of_a_regression_has_no_note_on_a_vote(tmp_path):
     settings = plan(tmp_path, "sum", 1, {}, {}, {})
