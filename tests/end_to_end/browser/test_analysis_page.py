@@ -74,6 +74,7 @@ async def test_estimates_by_site_show_withheld_sites_the_overall_estimate_and_ov
         assert view.errors == []
 
 
+@pytest.mark.release
 async def test_extreme_tables_are_text_and_fit_the_page(view):
     await view.open("/study/extreme")
     assert await view.page.locator("main img").count() == 0

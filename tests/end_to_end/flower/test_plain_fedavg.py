@@ -61,11 +61,13 @@ def test_app_is_accepted_with_its_own_aggregation(tmp_path, case, python):
     assert ("does not clip" in output) == (case == "loop")
 
 
+@pytest.mark.release
 def test_clipping_is_refused_although_the_app_fails_on_the_updates_that_show_it(tmp_path):
     status, output = new(tmp_path, {"strategy": "Clipping", "habit": "overflow"})
     assert (status, "Clipping computes neither" in output) == (1, True), output
 
 
+@pytest.mark.release
 def test_failure_shows_the_log_and_the_traceback_and_says_that_the_replies_were_synthetic(tmp_path):
     status, output = new(tmp_path, {"habit": "typo"}, python=OLDEST)
     assert status == 1

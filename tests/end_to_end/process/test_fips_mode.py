@@ -94,7 +94,7 @@ def test_image_classifier_trains(cluster):
     train(cluster, "images", "images", SUM)
 
 
-@pytest.mark.ci_cases("ann")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["ann", "cnn"])
 def test_digit_classifier_trains_with_sealed_updates(cluster, name):
     train(cluster, name, "digits", {"task.name": name, **SEALED})

@@ -65,6 +65,7 @@ def has_note(cluster, name, node, words):
     return any(words in note for note in cluster.view(name, node).notes)
 
 
+@pytest.mark.release
 def test_script_finishes_after_its_loop_while_other_studies_run_unless_it_is_refused(cluster):
     gate = cluster.work_dir / "gate"
     new_script(cluster, "slow", arguments=["--gate", str(gate)])

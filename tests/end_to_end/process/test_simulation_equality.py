@@ -127,6 +127,7 @@ def test_network_and_a_study_that_continues_it_with_compressed_sealed_updates(cl
     assert len(re.findall(r"node\d: \d+ validation samples", output)) == 3
 
 
+@pytest.mark.release
 def test_trees(cluster):
     compare(cluster, "trees", task=table_task(model="trees"), rounds={"last": 4})
 
@@ -151,6 +152,7 @@ def test_script(cluster):
     compare(cluster, "script", task=task, rounds={"watch": "loss"})
 
 
+@pytest.mark.release
 def test_analysis(cluster):
     analyses = [{"method": "summary", "by": "y"}, {"method": "logistic", "outcome": "y", "terms": ["a"]}]
     options = {"numbers": ["a", "b"], "categories": {"y": ["no", "yes"]}, "analyses": analyses}

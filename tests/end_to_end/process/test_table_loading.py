@@ -62,6 +62,7 @@ def begin_slow_load(trainer):
     return assignment
 
 
+@pytest.mark.release
 def test_blocked_load_is_ended_and_slow_load_outlasts_timeout_and_round(trainer, tmp_path):
     trainer.control_file.write_text("blocked")
     with pytest.raises(OperatorError, match="hangs"):

@@ -174,6 +174,7 @@ def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> Non
     until(lambda: assignment.fraction_done > fraction, "training makes progress")
 
 
+@pytest.mark.release
 def test_sigterm_to_task_process_is_no_failure_and_its_work_is_resumed(trainer: Trainer) -> None:
     base = trainer.initial_model()
     for number, fault in enumerate(("is killed by SIGTERM", "loses its workers to SIGTERM"), start=1):

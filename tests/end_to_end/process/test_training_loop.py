@@ -88,6 +88,7 @@ def test_result_finished_during_a_pause_is_submitted_after_it(cluster):
     assert cluster.output(0).count("training paused 1") == 1
 
 
+@pytest.mark.release
 def test_study_starts_while_the_program_trains(cluster):
     with training_at_node0(cluster, "running"):
         cluster.start_study("queued", watch="f1")
@@ -97,6 +98,7 @@ def test_study_starts_while_the_program_trains(cluster):
     assert cluster.output(0).count("training running 1") == 1
 
 
+@pytest.mark.release
 def test_loop_continues_after_a_missed_deadline(cluster):
     # A sealed round starts over at its deadline, so the other two updates must arrive in time on a busy machine.
     with training_at_node0(cluster, "late", privacy=SEALED, quorum=2, deadline_s=8.0, last=1):

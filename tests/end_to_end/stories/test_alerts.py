@@ -215,6 +215,7 @@ async def _prometheus(folder: Path, ports: dict[str, int]) -> AsyncIterator[Prom
         await process.wait()
 
 
+@pytest.mark.release
 async def test_each_alert_fires_for_its_fault_and_none_on_healthy_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,6 +36,7 @@ def find_processes(folder: Path) -> list[int]:
     return pids
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_stops_all_nodes(tmp_path: Path, number: signal.Signals) -> None:
     folder = tmp_path / "kept"

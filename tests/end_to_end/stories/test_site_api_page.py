@@ -92,6 +92,7 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
     assert submitted == {"first": {"weight": 0.0}, "describe": {}, "train": {"weight": 2.0}, "judge": {}}
 
 
+@pytest.mark.release
 def test_readme_loop_reports_a_loss_and_trains(tmp_path: Path, environment: dict[str, str]) -> None:
     readme = (Path(__file__).parents[3] / "examples/README.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)

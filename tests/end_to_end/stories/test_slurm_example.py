@@ -95,6 +95,7 @@ def test_rounds_wait_for_queued_jobs(tmp_path):
         cluster.wait(lambda: not list(shared.glob("p2pfl-*")), "the submitter has removed its files")
 
 
+@pytest.mark.release
 def test_submitter_adopts_its_job_after_a_restart_cancels_an_obsolete_one_and_reports_a_failed_one(tmp_path):
     model = {"coef": np.zeros((64, 10), "f4"), "intercept": np.zeros(10, "f4")}
     with Node(tmp_path / "node") as node, running_slurm(tmp_path / "slurm.log", hidden=tmp_path / "node") as slurm:

@@ -68,6 +68,7 @@ async def assert_fails(cluster, *words):
     assert all(word in state(cluster).state_reason for word in words), state(cluster).state_reason
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_totals_are_exact_and_ignore_the_default_interval(tmp_path):
     async with with_tables(tmp_path, compact_after=5) as cluster:
@@ -197,6 +198,7 @@ async def test_analysis_fails_rather_than_continue_without_a_site(tmp_path, how)
         assert sums(cluster) == 1
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_whose_result_differs_is_named(tmp_path):
     async with with_tables(tmp_path, rows={**ROWS, "node2": np.array([1.0, 2e3])}) as cluster:

@@ -143,6 +143,7 @@ async def test_view_follows_what_is_not_replicated(tmp_path, change):
         assert_cache_is_current(node)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_metrics_have_each_series_of_finished_and_running_studies_once(tmp_path):
     async with running(tmp_path, nodes=3, rounds=ONE_ROUND, privacy=Privacy("sum", epsilon=8.0)) as cluster:

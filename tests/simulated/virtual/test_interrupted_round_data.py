@@ -11,6 +11,7 @@ from tests.simulated.virtual.test_data_checks import plan, write_table
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("event", ["election", pytest.param("pause", marks=pytest.mark.release)])
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time

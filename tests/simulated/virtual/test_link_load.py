@@ -83,6 +83,7 @@ async def test_network_is_spread_over_the_links(tmp_path, task, compression, vec
         assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("protocol", "min_vectors", "max_vectors"), [(4, 1, MAX_VECTORS), (3, SITES - 1, SITES)])
 @on_virtual_time
 async def test_sum_of_an_analysis_is_exact_and_spread_from_protocol_4(tmp_path, protocol, min_vectors, max_vectors):

@@ -34,7 +34,7 @@ async def follower_in_training(cluster):
     return min(cluster.configs.keys() - {cluster.leader})
 
 
-@pytest.mark.ci_cases("True-cut_off-sum", "False-cut_off-sealed")
+@pytest.mark.release
 @EXCHANGES
 @pytest.mark.parametrize("outage", [cut_off, crash, restart, restart_trainer])
 @pytest.mark.parametrize("is_leader", [False, True])

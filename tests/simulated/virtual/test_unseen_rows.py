@@ -56,6 +56,7 @@ def results(cluster, *names):
     return found
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_evaluation_uses_unseen_rows_and_says_which(tmp_path):
     settings = plan(tmp_path, "sum", 2, {}, {}, {}, {}, {})

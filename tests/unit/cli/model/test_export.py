@@ -373,7 +373,7 @@ def letters(site):
     return {"module": "letters_task", "rank": 2, "max_tokens": 8}
 
 
-@pytest.mark.ci_cases("{'base_model': 'bert'}", "{'base_model': 'distilbert'}")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options", [{}, *({"base_model": each} for each in ("bert", "distilbert", "electra"))], ids=str
 )

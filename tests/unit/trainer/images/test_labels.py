@@ -132,7 +132,7 @@ def test_chexpert_has_a_prefix_and_blank_and_uncertain_labels(root, table, mode)
         assert np.bincount(list(labels(datasets).values())).tolist() == counts
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_chexpert_from_init_to_prediction():
     files = write_chexpert()
     table = ("--labels", TABLE, "--value=-1=", "--value", "=0")
