@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("event", ["election", pytest.param("pause", marks=pytest.mark.release)])
+@pytest.mark.parametrize("event", ["election", "pause"])
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_study_continues(tmp_path, exchange, event):

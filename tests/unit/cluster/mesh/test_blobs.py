@@ -44,7 +44,7 @@ async def unreliable_route(cluster, mesh, *, cut_after: int, is_silent: bool = F
             await writer.drain()
             limit -= len(chunk)
             carried.append(len(chunk))
-            await asyncio.sleep(chunk_s)
+            await asyncio.sleep(chunk_s)  # limits the rate of the link
 
     async def forward(reader, writer):
         tasks.add(asyncio.current_task())
