@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -12,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from appliance.cluster.crypto.envelope.header import MAGIC
+from appliance.cluster.crypto.envelope.header import FORMAT_VERSION, MAGIC, EnvelopeKind, Header, format_header
 from appliance.protocol.settings import ExchangeName
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.capture import TCP, UDP, Capture
@@ -26,6 +27,8 @@ MIN_KEYS: dict[ExchangeName, int] = {"sealed": 3 * NODES * ROUNDS, "sum": 2 * NO
 SLICE = 32
 SLICES_PER_MODEL = 20
 """Each slice takes one pass over the whole capture."""
+ENVELOPE_START = re.compile(MAGIC + bytes([FORMAT_VERSION]) + b"..." + bytes(4), re.DOTALL)
+"""A header up to the high half of its term. The magic alone is so short that ciphertext contains it by chance."""
 IN_NAMESPACE = "P2PFL_TEST_IN_ITS_OWN_NETWORK"
 
 
@@ -47,7 +50,7 @@ def test_no_weight_and_no_private_key_is_on_the_wire(make_cluster: MakeCluster, 
         streams = capture.payloads(TCP)
         assert capture.payloads(UDP) == b"", "all traffic between nodes uses TLS"
         _check_capture_is_complete(capture, streams, cluster)
-        assert MAGIC not in streams, "an envelope is seen: it was not in TLS"
+        assert not ENVELOPE_START.search(streams), "an envelope is seen: it was not in TLS"
         for description, needle in secrets:
             assert needle not in streams, f"{description} is on the mesh in the clear"
         _check_positive_control(capture, secrets, cluster)
@@ -109,11 +112,13 @@ def _check_capture_is_complete(capture: Capture, streams: bytes, cluster: Cluste
 
 
 def _check_positive_control(capture: Capture, secrets: list[tuple[str, bytes]], cluster: Cluster) -> None:
-    """Positive control: the same search finds a secret that is sent in the clear."""
+    """Positive control: the same search finds a secret and an envelope that are sent in the clear."""
     needle = secrets[0][1]
+    header = Header(kind=EnvelopeKind.PROPOSED, term=2, round=3, key_id=bytes(32), salt=bytes(16), wrapped=b"")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-        sender.sendto(b"in the clear: " + needle, ("127.0.0.1", cluster["node0"].config.me.mesh_port))
+        sender.sendto(format_header(header) + needle, ("127.0.0.1", cluster["node0"].config.me.mesh_port))
     until(lambda: needle in capture.payloads(UDP), "the search finds what is in the clear")
+    assert ENVELOPE_START.search(capture.payloads(UDP))
 
 
 def _rerun_in_namespace(exchange: ExchangeName) -> None:
