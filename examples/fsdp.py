@@ -113,5 +113,5 @@ if rank != 0:
         run_round(work=None)
 
 with Site() as site:
-    for work in site.work(first=initial):
+    for work in site.work(initial=initial):
         run_round(work)

@@ -63,13 +63,13 @@ def train(epochs: int) -> None:
 # The study's models keep the initial model's metadata, so any site can export the adapter with its configuration.
 adapter_config = {**model.peft_config["default"].to_dict(), "base_model_name_or_path": None}  # may be a local path
 metadata = {"adapter_config": json.dumps(adapter_config, default=sorted)}  # a set becomes a sorted list
-first = safetensors.torch.save(adapters(), metadata)
+initial = safetensors.torch.save(adapters(), metadata)
 
 # A site with another base model is refused.
 frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
 
 with Site() as site:
-    for work in site.work(first=first, frozen=frozen):
+    for work in site.work(initial=initial, frozen=frozen):
         set_peft_model_state_dict(model, work.weights)
         metrics = evaluate()  # of the global model, so before training
         train(work.epochs)

@@ -42,7 +42,7 @@ def evaluate() -> dict[str, float]:
 
 
 with Site() as site:
-    for work in site.work(first=weights()):
+    for work in site.work(initial=weights()):
         model.coef_ = work.weights["coef"].astype(float)
         model.intercept_ = work.weights["intercept"].astype(float)
         metrics = evaluate()  # of the global model, so before training

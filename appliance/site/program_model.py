@@ -24,17 +24,18 @@ class ProgramModel:
 
     def __init__(
         self,
-        first: Mapping[str, Any] | bytes | None = None,
+        initial: Mapping[str, Any] | bytes | None = None,
         statistics: Collection[str] | None = None,
         frozen: Mapping[str, Any] | None = None,
+        metadata: Mapping[str, str] | None = None,
     ) -> None:
         weights: Mapping[str, Any]
-        if isinstance(first, bytes):
-            weights = decode_weights(first)
-            self._metadata = read_metadata(first)
+        self._metadata = dict(metadata or {})
+        if isinstance(initial, bytes):
+            weights = decode_weights(initial)
+            self._metadata = {**read_metadata(initial), **self._metadata}
         else:
-            weights = first or {}
-            self._metadata = {}
+            weights = initial or {}
 
         if frozen is not None:
             frozen = dict(frozen)
@@ -48,7 +49,7 @@ class ProgramModel:
         self._own_ties = find_tied({name: weights[name] for name in self.declared.tensors})
         self._base_ties: Mapping[str, str] = {}
 
-        self.has_initial_weights = first is not None
+        self.has_initial_weights = initial is not None
         self.has_declared_tensors = self.has_initial_weights or statistics is not None or frozen is not None
 
     def weights(self, base: bytes, *, restores_dtypes: bool = False) -> Weights:
@@ -70,14 +71,14 @@ class ProgramModel:
                 weights[name] = _copy_tensor(original)
 
         ordered = {name: weights[name] for name in self._tensor_order if name in weights}
-        return ordered | weights  # the tensors that ``first`` lacks come last
+        return ordered | weights  # the tensors that ``initial`` lacks come last
 
     def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None, *, may_tie: bool = True) -> bytes:
         """Return a study's initial model.
 
         Args:
             base: the model that the study's key ``initial`` names; empty if the study starts from untrained weights.
-            weights: the untrained weights. They default to the constructor's ``first``.
+            weights: the untrained weights. They default to the constructor's ``initial``.
             may_tie: whether all sites can load a model that has each tied tensor once.
         """
         declared = self.declared

@@ -100,16 +100,16 @@ class Work:
 
     @property
     def weights(self) -> dict[str, Any]:
-        """The base model's float32 tensors in the order of ``first``: PyTorch's if torch is imported, else NumPy's."""
+        """The base model's float32 tensors in the order of ``initial``: PyTorch's if it is imported, else NumPy's."""
         return self._model.weights(self._read_base())
 
     def state_dict(self) -> dict[str, Any]:
-        """Return ``weights`` in the dtypes of ``first``. The mean of integers is rounded."""
+        """Return ``weights`` in the dtypes of ``initial``. The mean of integers is rounded."""
         return self._model.weights(self._read_base(), restores_dtypes=True)
 
     def _read_base(self) -> bytes:
         if self.base is None:
-            raise OperatorError("a new study has no model yet: pass the untrained weights as site.work(first=...)")
+            raise OperatorError("a new study has no model yet: pass the untrained weights as site.work(initial=...)")
         return self._site.ask("GET", f"/v1/models/{self.base}")
 
     def progress(self, share: float, problem: str = "") -> Ending:

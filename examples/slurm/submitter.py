@@ -120,5 +120,5 @@ def run(site: Site, work: Work) -> None:
 
 
 with Site() as site:
-    for work in site.work(first=INITIAL_MODEL):
+    for work in site.work(initial=INITIAL_MODEL):
         run(site, work)

@@ -153,7 +153,7 @@ def _allowed_custom_metrics(order: WorkOrder) -> tuple[MetricName, ...]:
 def _describe_ignored(ignored: list[MetricName], order: WorkOrder) -> str:
     if order.study.privacy.epsilon is None:
         reason = (
-            "a study has only the metrics submitted for its initial model; pass first=, and report them for all work"
+            "a study has only the metrics submitted for its initial model; pass initial=, and report them in all work"
         )
     else:
         reason = "with privacy.epsilon, sites share only loss and accuracy"
