@@ -115,7 +115,7 @@ STORED_PATHS = (
     StoredPath("trainer/local-layers/*", "a study's local layers", Replace()),
     StoredPath("trainer/programs/*", "a study's workspace", Replace()),
     StoredPath("trainer/own/*", "a study's local model", Replace()),
-    _round_state("trainer/checkpoint", "checkpoints and stored updates"),
+    _round_state("trainer/checkpoint", "checkpoints, stored updates, and what `federate` keeps"),
     _machine_state("trainer/data", "cached data"),
     _machine_state("trainer/unpacked-bundles", "running code"),
     _machine_state("trainer/code", "the unpacked bundles of release 0.4"),

@@ -169,11 +169,11 @@ def _load_session(
     config: Config, folder: Path, study: Study, code_dir: Path | None, watch: "DatasetWatch", *, file: Path
 ) -> "Session | AnalysisSession":
     from appliance.trainer.evaluation.sample_history import SampleHistory  # noqa: PLC0415 - slow import
+    from appliance.trainer.loading.workspace import CHECKPOINT_DIR  # noqa: PLC0415 - as above
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.loaded_data import LoadedData  # noqa: PLC0415 - as above
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
-    from appliance.trainer.process.unfinished_work import CHECKPOINT_DIR  # noqa: PLC0415 - slow import
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:

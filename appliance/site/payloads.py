@@ -62,19 +62,19 @@ def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes:
 
 def encode_metrics(metrics: Mapping[str, Any], samples: int) -> bytes:
     """Return the body of ``PUT /v1/work/NUMBER/metrics``. Raises OperatorError unless each value is one number."""
-    values = {str(name): _to_number(name, value) for name, value in metrics.items()}
+    values = {str(name): to_number(name, value) for name, value in metrics.items()}
     return json.dumps({"samples": samples, "metrics": values}).encode()
 
 
 def to_count(name: str, value: Any) -> int:
     """Return a Python, NumPy or PyTorch number as an int. Raises OperatorError unless it is a count."""
-    number = _to_number(name, value)
+    number = to_number(name, value)
     if number is None or number < 0 or not number.is_integer():
         raise OperatorError(f"{name} is {value}: give a number of samples")
     return int(number)
 
 
-def _to_number(name: str, value: Any) -> float | None:
+def to_number(name: str, value: Any) -> float | None:
     """Return a scalar as a float. Return None for None, and for NaN and infinity, which JSON lacks."""
     if value is None:
         return None

@@ -13,6 +13,8 @@ from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, write_atomically
 
 WORKSPACES_DIR = "programs"
+CHECKPOINT_DIR = "checkpoint"
+KEPT_STATE_PREFIX = "kept-"
 SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 """Identifies the files that ``add_file`` has added to a workspace. All others are the program's own."""
 
@@ -20,6 +22,12 @@ SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 def workspace_path(trainer_dir: Path, study: Study) -> Path:
     short_digest = study.digest.removeprefix("sha256:")[:12]
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
+
+
+def kept_state_path(trainer_dir: Path, study: Study) -> Path:
+    """Return the directory for the state of ``federate``. Unlike the workspace, it is removed when the study ends."""
+    hex_digest = study.digest.removeprefix("sha256:")
+    return trainer_dir.absolute() / CHECKPOINT_DIR / f"{KEPT_STATE_PREFIX}{hex_digest}"
 
 
 def copy_missing(code: Path, workspace: Path, reserved: Collection[Path] = ()) -> None:

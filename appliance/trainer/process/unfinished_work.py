@@ -1,6 +1,7 @@
-"""The file in which the trainer keeps a study's unfinished round: a checkpoint, or a result that the node may lack."""
+"""A study's unfinished work at the trainer: a checkpoint, a result that the node may lack, or a script's state."""
 
 import logging
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -13,12 +14,12 @@ from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy, WorkOrder
 from appliance.system.checksummed import Absent
-from appliance.system.files import remove_durably
+from appliance.system.files import remove_durably, state_errors
 from appliance.system.own_files import find_own_files
+from appliance.trainer.loading.workspace import CHECKPOINT_DIR, KEPT_STATE_PREFIX
 from appliance.trainer.programs.study_state import info_decoder
 from appliance.trainer.training.checkpoint import CheckpointHeader, CheckpointStore, TrainingId
 
-CHECKPOINT_DIR = "checkpoint"
 _FILE_NAME = "(study|private)-[0-9a-f]{64}"
 _RESULT_ORIGIN = compute_digest(b"private result")
 """The ``TrainingId.origin`` of a file that holds a ``StoredResult``."""
@@ -94,6 +95,7 @@ class CheckpointPruner:
     def prune(self, site: Site, policy: IdlePolicy, now: float) -> None:
         """Raises OperatorError."""
         paths = find_own_files(self._directory, _FILE_NAME)
+        paths += self._directory.glob(KEPT_STATE_PREFIX + "[0-9a-f]" * 64)
         if not paths:
             return
         info = info_decoder.decode(site.ask("GET", "/v1/site"))
@@ -111,5 +113,13 @@ class CheckpointPruner:
             else:
                 has_ended = name in info.refused or info.studies[name] == "finished"
             if has_ended:
-                remove_durably(path)
+                _remove(path)
         self._missing_since = missing_since
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        with state_errors("remove", path):
+            shutil.rmtree(path)
+    else:
+        remove_durably(path)

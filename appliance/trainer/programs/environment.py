@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.site.order_source import STUDY_VARIABLE
+from appliance.site.order_source import CHECKPOINTS_VARIABLE, STUDY_VARIABLE
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import bootstrap
@@ -83,6 +83,7 @@ def program_environment(study: Study, site: "SiteSettings", code: Path, scratch:
         "FLWR_TELEMETRY_ENABLED": "0",
         "FLWR_DISABLE_UPDATE_CHECK": "1",
         "FLWR_HOME": str(scratch / "flwr"),
+        CHECKPOINTS_VARIABLE: str(site.checkpoints or ""),
     }
 
     if site.data.path:

@@ -5,7 +5,7 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
@@ -27,7 +27,7 @@ from appliance.trainer.flower.exchange_files import server_folder
 from appliance.trainer.flower.outcome import describe_outcome
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
-from appliance.trainer.loading.workspace import workspace_path
+from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.output_log import LOG_FILE
@@ -96,7 +96,7 @@ class ProgramRunner:
 
     def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
         self.approvals.require(study)
-        settings = self.settings_for(study)
+        settings = replace(self.settings_for(study), checkpoints=kept_state_path(self.directory, study))
         bundle = fetch_bundle(site, study.task)
         program = Program(study, bundle, settings, parent=self.directory / SCRATCH_DIR)
         return program, bundle

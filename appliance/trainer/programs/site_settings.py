@@ -20,11 +20,16 @@ from appliance.trainer.datasets.builtin import find_data
 
 @dataclass(frozen=True, slots=True)
 class SiteSettings:
-    """What a site gives a program: the study's dataset, and ``[trainer]`` and ``studies.code`` of its node.toml."""
+    """What a site gives a program: the study's dataset, and ``[trainer]`` and ``studies.code`` of its node.toml.
+
+    Attributes:
+        checkpoints: where ``federate`` keeps its state; None is the program's working directory.
+    """
 
     data: Data
     machine: Machine
     code_dir: Path | None = None
+    checkpoints: Path | None = None
 
     @classmethod
     def of_node(cls, config: Config, study: Study) -> "SiteSettings":

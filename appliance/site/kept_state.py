@@ -1,0 +1,138 @@
+"""The state that ``federate`` keeps at a site between rounds: the objects of ``keep``, and the random generators."""
+
+import contextlib
+import random
+import shutil
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from appliance.common.errors import OperatorError
+from appliance.site.state_encoding import decode_state, encode_state
+from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
+from appliance.system.files import prepare_directory, remove
+from appliance.system.own_files import find_own_files
+
+_MAGIC = b"p2pfl-node kept state 1\n"
+_FILE_PREFIX = "round-"
+
+
+class KeptObjects:
+    """Objects with a state dict, and ``torch.Generator``s. None stands for an object that this run does not use."""
+
+    def __init__(self, objects: Iterable[Any]) -> None:
+        """Raises OperatorError if an object's state can't be stored."""
+        if not isinstance(objects, list | tuple):
+            raise OperatorError("keep must be a list, such as keep=[optimizer, scheduler]")
+        self._objects = list(objects)
+
+        for index, each in enumerate(self._objects):
+            has_state_dict = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
+            if not has_state_dict and each is not None and not isinstance(each, torch.Generator):
+                raise OperatorError(f"keep[{index}] is a {type(each).__name__}, which lacks state_dict or its loader")
+        encode_state(self._states())
+
+    @property
+    def is_empty(self) -> bool:
+        return all(each is None for each in self._objects)
+
+    def encode(self) -> list[bytes | memoryview]:
+        """Return the parts of the objects' states, followed by that of the global generators."""
+        return encode_state([*self._states(), _random_state()])
+
+    def load(self, states: list[Any]) -> None:
+        """Reverse ``encode``, given the decoded states."""
+        *object_states, random_state = states
+        if len(object_states) != len(self._objects):
+            raise ValueError(f"it has {len(object_states)} objects, and keep has {len(self._objects)}")
+
+        for each, state in zip(self._objects, object_states, strict=True):
+            if isinstance(each, torch.Generator):
+                each.set_state(state)
+            elif each is not None:
+                each.load_state_dict(state)
+        _set_random_state(random_state)
+
+    def _states(self) -> list[Any]:
+        states: list[Any] = []
+        for each in self._objects:
+            if each is None:
+                states.append(None)
+            elif isinstance(each, torch.Generator):
+                states.append(each.get_state())
+            else:
+                states.append(each.state_dict())
+        return states
+
+
+class KeptStateStore:
+    """One process's states in one study, by the round after which each was saved. Methods raise OperatorError.
+
+    Round 0 is the state before any training.
+    """
+
+    def __init__(self, directory: Path, objects: KeptObjects) -> None:
+        self.directory = directory
+        self._objects = objects
+
+    def rounds(self) -> set[int]:
+        paths = find_own_files(self.directory, _FILE_PREFIX + "[0-9]+")
+        return {int(path.name.removeprefix(_FILE_PREFIX)) for path in paths}
+
+    def save(self, round_: int) -> None:
+        prepare_directory(self.directory)
+        write_checksummed(self._path(round_), _MAGIC, *self._objects.encode())
+
+    def restore(self, round_: int) -> None:
+        path = self._path(round_)
+        states = read_checksummed(path, _MAGIC, decode_state)
+        if states is None:
+            raise OperatorError(f"{path} was removed")
+        if isinstance(states, Absent):
+            raise OperatorError(states.reason)
+
+        try:
+            self._objects.load(states)
+        except (KeyError, RuntimeError, TypeError, ValueError) as error:
+            raise OperatorError(f"{path} does not fit the objects of keep ({error}); remove its directory") from error
+
+    def remove(self, round_: int) -> None:
+        remove(self._path(round_))
+
+    def remove_except(self, round_: int) -> None:
+        for other in self.rounds() - {round_}:
+            self.remove(other)
+
+    def remove_all(self) -> None:
+        shutil.rmtree(self.directory, ignore_errors=True)
+        with contextlib.suppress(OSError):  # it has the directories of other processes
+            self.directory.parent.rmdir()
+
+    def _path(self, round_: int) -> Path:
+        return self.directory / f"{_FILE_PREFIX}{round_}"
+
+
+@contextlib.contextmanager
+def forked_random_state() -> Iterator[None]:
+    """Undo the block's draws from the global generators."""
+    state = _random_state()
+    yield
+    _set_random_state(state)
+
+
+def _random_state() -> dict[str, Any]:
+    cuda = []
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        cuda = torch.cuda.get_rng_state_all()
+    return {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state(), "cuda": cuda}
+
+
+def _set_random_state(state: dict[str, Any]) -> None:
+    random.setstate(state["python"])
+    np.random.set_state(state["numpy"])
+    torch.set_rng_state(state["torch"])
+    if state["cuda"]:
+        torch.cuda.set_rng_state_all(state["cuda"][: torch.cuda.device_count()])

@@ -1,0 +1,105 @@
+"""A script's ``nn.Module``: which of its tensors the sites exchange, and under which names."""
+
+import contextlib
+from collections.abc import Iterator, Mapping
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from appliance.common.errors import OperatorError
+
+_COMPILED_PART = "_orig_mod."
+"""What ``torch.compile`` inserts into a state dict's keys."""
+
+
+class ScriptModule:
+    """Names tensors as the plain module does, so sites may differ in their wrappers, and an export loads without them.
+
+    Attributes:
+        frozen: the parameters without gradients, and the buffers that float32 can't carry, such as a mask with -inf.
+        statistics: the names of the other buffers.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        """Raises OperatorError."""
+        if not isinstance(module, nn.Module):
+            raise OperatorError(f"federate needs a torch.nn.Module, and got a {type(module).__name__}")
+        self._module = _unwrap(module)
+
+        self.frozen: dict[str, Tensor] = {}
+        self.statistics: list[str] = []
+        for name, tensor in self.tensors().items():
+            if type(tensor).__name__ == "DTensor":
+                raise OperatorError(f"the tensor {name} is sharded; use Site.work for such a model, as fsdp.py does")
+
+            if isinstance(tensor, nn.Parameter):
+                if not tensor.requires_grad:
+                    self.frozen[name] = tensor
+            elif _can_be_averaged(tensor):
+                self.statistics.append(name)
+            else:
+                self.frozen[name] = tensor
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the parameters and buffers of the state dict."""
+        tensors = {}
+        for key, value in self._module.state_dict(keep_vars=True).items():
+            if isinstance(value, Tensor):
+                tensors[key.replace(_COMPILED_PART, "")] = value
+        return tensors
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {name: tensor.detach() for name, tensor in self.tensors().items()}
+
+    def load(self, weights: Mapping[str, Tensor]) -> None:
+        """Load a global model, which may lack the frozen tensors."""
+        own = self._module.state_dict()
+        for key in own:
+            name = key.replace(_COMPILED_PART, "")
+            if name in weights:
+                own[key] = weights[name]
+        self._module.load_state_dict(own)
+
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Switch to evaluation mode, so that BatchNorm does not learn from the validation set."""
+        modes = [(module, module.training) for module in self._module.modules()]
+        self._module.eval()
+        yield
+        for module, is_training in modes:
+            module.training = is_training
+
+    def frozen_sums(self) -> dict[str, str]:
+        """Return a cheap checksum of each frozen parameter. It is a text, because NaN differs from itself."""
+        sums = {}
+        for name, tensor in self.frozen.items():
+            if isinstance(tensor, nn.Parameter):
+                total = tensor.detach().float().sum().item()
+                sums[name] = repr(total)
+        return sums
+
+    def require_frozen_unchanged(self, earlier_sums: Mapping[str, str]) -> None:
+        """Raise OperatorError if the script has trained a parameter that no other site would receive."""
+        for name, total in self.frozen_sums().items():
+            if total != earlier_sums[name]:
+                raise OperatorError(
+                    f"training has changed {name}, which sites don't exchange because it was frozen when the loop "
+                    "began; set its requires_grad to True before the loop"
+                )
+
+
+def _unwrap(module: nn.Module) -> nn.Module:
+    while True:
+        if isinstance(module, nn.DataParallel | DistributedDataParallel):
+            module = module.module
+        elif "_orig_mod" in module._modules:
+            module = module.get_submodule("_orig_mod")
+        else:
+            return module
+
+
+def _can_be_averaged(buffer: Tensor) -> bool:
+    if buffer.is_complex() or buffer.layout is not torch.strided:
+        return False
+    return bool(buffer.float().isfinite().all())

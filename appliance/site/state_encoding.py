@@ -1,0 +1,124 @@
+"""Encodes nested state dicts without pickle: their structure as JSON, followed by the bytes of their tensors.
+
+A JSON array ``[type, content]`` stands for each value that is no scalar.
+"""
+
+import inspect
+import json
+import math
+from collections import Counter, deque
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from appliance.common.errors import OperatorError
+
+_LENGTH_BYTES = 8
+_COLLECTIONS = {"list": list, "tuple": tuple, "set": set}
+
+
+def encode_state(state: object) -> list[bytes | memoryview]:
+    """Return the parts of an encoded state. They share memory with its CPU tensors. Raises OperatorError."""
+    encoder = _Encoder()
+    structure = json.dumps(encoder.encode(state, path="keep")).encode()
+    return [len(structure).to_bytes(_LENGTH_BYTES, "little"), structure, *encoder.buffers]
+
+
+def decode_state(content: memoryview) -> Any:
+    """Reverse ``encode_state``. The tensors are on the CPU."""
+    structure_end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
+    structure = json.loads(bytes(content[_LENGTH_BYTES:structure_end]))
+    return _Decoder(content[structure_end:]).decode(structure)
+
+
+class _Encoder:
+    def __init__(self) -> None:
+        self.buffers: list[memoryview] = []
+
+    def encode(self, value: object, path: str) -> object:
+        """``path`` names the value in an error."""
+        if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
+            return ["numpy", self._encode_array(value)]
+        if value is None or isinstance(value, bool | int | float | str):
+            return value
+        if isinstance(value, Tensor) and value.layout is torch.strided:
+            return ["tensor", self._encode_tensor(value)]
+        if isinstance(value, torch.dtype):
+            return ["dtype", _dtype_name(value)]
+        if isinstance(value, Mapping):
+            kind = "counter" if isinstance(value, Counter) else "dict"  # MultiStepLR has a Counter
+            return [kind, self._encode_items(value, path)]
+        if isinstance(value, deque):
+            return ["deque", self.encode([list(value), value.maxlen], path)]
+
+        for kind, collection in _COLLECTIONS.items():
+            if isinstance(value, collection):
+                return [kind, [self.encode(item, f"{path}[{index}]") for index, item in enumerate(value)]]
+
+        raise OperatorError(
+            f"{path} is a {type(value).__name__}, which can't be stored without pickle; let state_dict() return only "
+            "dense tensors, numbers, texts, lists and dictionaries"
+        )
+
+    def _encode_items(self, mapping: Mapping[Any, Any], path: str) -> list[object]:
+        items: list[object] = []
+        for key, item in mapping.items():
+            if inspect.isroutine(item):  # some schedulers list their functions, which the script creates again
+                continue
+            items.append([self.encode(key, path), self.encode(item, f"{path}[{key!r}]")])
+        return items
+
+    def _encode_tensor(self, tensor: Tensor) -> list[object]:
+        flat = tensor.detach().cpu().contiguous().reshape(-1)
+        self.buffers.append(flat.view(torch.uint8).numpy().data)
+        return [_dtype_name(tensor.dtype), list(tensor.shape)]
+
+    def _encode_array(self, value: np.ndarray[Any, Any] | np.generic) -> list[object]:
+        self.buffers.append(memoryview(value.tobytes()))
+        return [value.dtype.str, list(value.shape), isinstance(value, np.generic)]
+
+
+class _Decoder:
+    def __init__(self, buffers: memoryview) -> None:
+        self._unread = buffers
+
+    def decode(self, node: Any) -> Any:
+        if not isinstance(node, list):
+            return node
+
+        kind, content = node
+        if kind == "tensor":
+            return self._decode_tensor(*content)
+        if kind == "numpy":
+            return self._decode_array(*content)
+        if kind == "dtype":
+            return getattr(torch, content)
+        if kind == "deque":
+            return deque(*self.decode(content))
+        if kind in _COLLECTIONS:
+            return _COLLECTIONS[kind](self.decode(item) for item in content)
+
+        items = {self.decode(key): self.decode(item) for key, item in content}
+        return Counter(items) if kind == "counter" else items
+
+    def _decode_tensor(self, dtype: str, shape: list[int]) -> Tensor:
+        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        tensor.reshape(-1).view(torch.uint8).numpy()[:] = self._read(tensor.nbytes)
+        return tensor
+
+    def _decode_array(self, dtype: str, shape: list[int], is_scalar: bool) -> Any:
+        content = self._read(math.prod(shape) * np.dtype(dtype).itemsize)
+        array = content.view(dtype).reshape(shape).copy()
+        return array[()] if is_scalar else array
+
+    def _read(self, size: int) -> np.ndarray[Any, Any]:
+        content = np.frombuffer(self._unread[:size], np.uint8)
+        self._unread = self._unread[size:]
+        return content
+
+
+def _dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")

@@ -1,0 +1,66 @@
+"""Plays a whole study of one site on the node's side of the site API, in which each update becomes the global model."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import safetensors.torch
+
+from appliance.aggregation.serialization import read_metadata, with_metadata
+from appliance.protocol.settings import Rounds, Training
+from appliance.protocol.study import Study
+from appliance.site.work_orders import SiteInfo, WorkOrder
+from tests.end_to_end.process.waiting import until
+from tests.unit.site.server import Node
+
+
+class OneSiteStudy:
+    """``rounds`` lists the rounds that the site is asked to train. A round that is listed twice has the same base."""
+
+    def __init__(self, folder, rounds, *, epochs=1, **sections):
+        self.study = Study("s", training=Training(epochs=epochs), rounds=Rounds(last=max(rounds)), **sections)
+        self.node = Node(folder)
+        self.assignment = None
+        self.models = {}
+        self._rounds = rounds
+
+    @property
+    def arguments(self):
+        return {"site": self.node.socket, "study": "s"}
+
+    @property
+    def final(self):
+        return safetensors.torch.load(self.models[max(self.models)])
+
+    @contextlib.contextmanager
+    def running(self):
+        with self.node, ThreadPoolExecutor(1) as pool:
+            self.node.queue.info = SiteInfo(name="a", studies={"s": "open"})
+            played = pool.submit(self._play)
+            until(lambda: self.assignment, "the first work")
+            try:
+                yield self
+            except BaseException:
+                self.node.cancel(self.assignment, "stop")
+                raise
+            played.result()
+
+    def _play(self):
+        try:
+            self.models[0] = self._ask("first", 0, None)
+            for round_ in self._rounds:
+                base = self.models[max(earlier for earlier in self.models if earlier < round_)]
+                update = self._ask("train", round_, base)
+                if update:
+                    self.models[round_] = b"".join(with_metadata(update, read_metadata(base)))
+            self._ask("judge", 0, self.models[max(self.models)])
+        finally:
+            self.node.queue.info = SiteInfo(name="a", studies={"s": "finished"})
+
+    def _ask(self, kind, round_, base):
+        """Return the submitted weights; None if the test has paused the work."""
+        digest = base and self.node.models.put(base)
+        order = WorkOrder(kind, 1, digest, self.study, study_round=round_, site="a", started_at=1.5 if base else 0.0)
+        self.assignment = self.node.assign(order)
+        result = self.node.wait_for_result(self.assignment)
+        assert self.assignment.ending != "stop"
+        return result and self.node.updates.weights.require(result.digest, "the update")

@@ -1,0 +1,82 @@
+"""The state of optimizers and schedulers survives the disk exactly, without pickle."""
+
+from collections import Counter, deque
+
+import numpy as np
+import pytest
+import torch
+from torch.optim import lr_scheduler
+from torch.optim.swa_utils import SWALR
+
+from appliance.common.errors import OperatorError
+from appliance.site.kept_state import KeptObjects, KeptStateStore
+from appliance.site.state_encoding import decode_state, encode_state
+
+SCHEDULERS = {
+    "milestones": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [1, 4]),
+    "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda epoch: np.cos(epoch / 9)),
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=9),
+    "cyclic": lambda optimizer: lr_scheduler.CyclicLR(optimizer, 0.01, 0.1, step_size_up=2),
+    "swa": lambda optimizer: SWALR(optimizer, 0.01),
+    "sequential": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, 5)], [4]
+    ),
+}
+
+
+def test_values_keep_their_types():
+    state = {
+        0: [None, True, 2**70, float("inf"), "é", (1, 2), {3}, Counter({5: 1}), deque([1], 2), torch.bfloat16],
+        (1, "a"): [np.float64(0.1), np.arange(4, dtype=np.uint32).reshape(2, 2), np.zeros(0)],
+        "tensors": [torch.tensor(True), torch.rand(2, 3).bfloat16().T, torch.zeros(0, 2), torch.tensor(2**60 + 1)],
+    }
+    decoded = decode_state(memoryview(b"".join(encode_state(state))))
+    assert repr(decoded) == repr(state)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_restored_optimizer_and_scheduler_continue_exactly(tmp_path, name):
+    def train(steps, restores=False):
+        weight = torch.ones(2, requires_grad=True)
+        optimizer = torch.optim.AdamW([weight])
+        scheduler = SCHEDULERS[name](optimizer)
+        store = KeptStateStore(tmp_path, KeptObjects([optimizer, scheduler]))
+        if restores:
+            store.restore(1)
+        for step in steps:
+            if step == 3:
+                store.save(1)
+                weight.data.fill_(1)
+            weight.grad = torch.tensor([1.0, step])
+            optimizer.step()
+            scheduler.step()
+        return weight.tolist()
+
+    assert train(range(7)) == train(range(3, 7), restores=True)
+
+
+class Custom:
+    def state_dict(self):
+        return {"inner": [object()]}
+
+    def load_state_dict(self, state):
+        raise AssertionError(state)
+
+
+@pytest.mark.parametrize(("kept", "where"), [([None, 0.5], r"keep\[1\]"), ([Custom()], r"keep\[0\]\['inner'\]\[0\]")])
+def test_object_that_can_not_be_stored_is_refused_by_its_place(kept, where):
+    with pytest.raises(OperatorError, match=where):
+        KeptObjects(kept)
+
+
+def test_corrupt_state_is_an_error_once_and_is_not_removed(tmp_path):
+    store = KeptStateStore(tmp_path, KeptObjects([]))
+    store.save(1)
+    [path] = tmp_path.iterdir()
+    path.write_bytes(path.read_bytes()[:-1])
+
+    with pytest.raises(OperatorError):
+        store.restore(1)
+    assert not store.rounds()
+    assert len(list(tmp_path.iterdir())) == 1
