@@ -21,7 +21,7 @@ _FILE_PREFIX = "round-"
 
 
 class KeptObjects:
-    """Objects with a state dict, and ``torch.Generator``s. None stands for an object that this run does not use."""
+    """Objects with a state dict, dictionaries and ``torch.Generator``s. None stands for an unused object."""
 
     def __init__(self, objects: Iterable[Any]) -> None:
         """Raises OperatorError if an object's state can't be stored."""
@@ -31,8 +31,11 @@ class KeptObjects:
 
         for index, each in enumerate(self._objects):
             has_state_dict = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
-            if not has_state_dict and each is not None and not isinstance(each, torch.Generator):
-                raise OperatorError(f"keep[{index}] is a {type(each).__name__}, which lacks state_dict or its loader")
+            if not has_state_dict and not isinstance(each, dict | torch.Generator | None):
+                raise OperatorError(
+                    f"keep[{index}] is a {type(each).__name__}, which lacks state_dict or load_state_dict; list the "
+                    "module or the dictionary that holds its state"
+                )
         encode_state(self._states())
 
     @property
@@ -52,6 +55,8 @@ class KeptObjects:
         for each, state in zip(self._objects, object_states, strict=True):
             if isinstance(each, torch.Generator):
                 each.set_state(state)
+            elif isinstance(each, dict):
+                _load_dictionary(each, state)
             elif each is not None:
                 each.load_state_dict(state)
         _set_random_state(random_state)
@@ -59,13 +64,25 @@ class KeptObjects:
     def _states(self) -> list[Any]:
         states: list[Any] = []
         for each in self._objects:
-            if each is None:
-                states.append(None)
+            if isinstance(each, dict | None):
+                states.append(each)
             elif isinstance(each, torch.Generator):
                 states.append(each.get_state())
             else:
                 states.append(each.state_dict())
         return states
+
+
+def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any]) -> None:
+    for key in target.keys() - state.keys():
+        del target[key]
+
+    for key, value in state.items():
+        present = target.get(key)
+        if isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
+            present.data = value.to(present.device)  # other objects may refer to this tensor
+        else:
+            target[key] = value
 
 
 class KeptStateStore:

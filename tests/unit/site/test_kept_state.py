@@ -56,6 +56,19 @@ def test_restored_optimizer_and_scheduler_continue_exactly(tmp_path, name):
     assert train(range(7)) == train(range(3, 7), restores=True)
 
 
+def test_dictionary_is_restored_in_place(tmp_path):
+    shadow = torch.ones(2)
+    variables = {"shadow": shadow, "step": 1}
+    store = KeptStateStore(tmp_path, KeptObjects([variables]))
+    store.save(1)
+    shadow += 1
+    variables.update(step=2, later=True)
+
+    store.restore(1)
+    assert variables == {"shadow": shadow, "step": 1}
+    assert shadow.tolist() == [1, 1]
+
+
 class Custom:
     def state_dict(self):
         return {"inner": [object()]}
