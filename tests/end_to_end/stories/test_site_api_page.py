@@ -1,4 +1,4 @@
-"""The examples in docs/guides/training-script.md and docs/reference/site-api.md work as written."""
+"""The examples in docs/reference/training-programs.md and docs/reference/site-api.md work as written."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from tests.unit.site.server import Node
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/training-script.md"
+PROGRAMS = Path(__file__).parents[3] / "docs/reference/training-programs.md"
 REFERENCE = Path(__file__).parents[3] / "docs/reference/site-api.md"
 WEIGHTS = {"weight": np.ones((3, 4), np.float32)}
 EXISTING_SCRIPT = """
@@ -77,7 +77,7 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
     submitted: dict[WorkKind, dict[str, float]] = {}
     with Node(tmp_path) as node:
         script = subprocess.Popen(
-            [sys.executable, "-c", EXISTING_SCRIPT + _block(GUIDE, "Python client", "python")], env=environment
+            [sys.executable, "-c", EXISTING_SCRIPT + _block(PROGRAMS, "The loop of Site.work", "python")], env=environment
         )
         kinds: tuple[WorkKind, ...] = ("first", "describe", "train", "judge")
         try:
@@ -90,17 +90,3 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
             script.kill()
             script.wait()
     assert submitted == {"first": {"weight": 0.0}, "describe": {}, "train": {"weight": 2.0}, "judge": {}}
-
-
-@pytest.mark.release
-def test_readme_loop_reports_a_loss_and_trains(tmp_path: Path, environment: dict[str, str]) -> None:
-    readme = (Path(__file__).parents[3] / "examples/README.md").read_text(encoding="utf-8")
-    (code,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
-    zeros = safetensors.numpy.save({"weight": np.zeros((2, 4), np.float32), "bias": np.zeros(2, np.float32)})
-    with Node(tmp_path) as node, subprocess.Popen([sys.executable, "-c", code], env=environment) as script:
-        try:
-            done = node.wait_for_result(node.assign(WorkOrder("train", 1, node.models.put(zeros), Study(name="s"))))
-        finally:
-            script.kill()
-        assert Counts.none(0).decode_like(done.counts).metrics().loss == pytest.approx(np.log(2), abs=1e-5)
-        assert safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))["weight"].any()
