@@ -302,7 +302,7 @@ def test_parts_also_limit_the_evaluation_batch():
             sizes[self.training] = max(sizes[self.training], len(rows))
             return super().forward(rows)
 
-    train(Trainer(Training(batch_size=32), make_task(lambda: Recording(4, 2), parts=16)))
+    train(Trainer(Training(batch_size=32), make_task(lambda: Recording(4, 2), micro_batches=16)))
     assert sizes == {True: 2, False: 16}
 
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_CLASSES, MAX_LOSS, MAX_METRICS, MetricNames
+from appliance.trainer import released_names
 from appliance.trainer.datasets.sample_datasets import Batch, Samples, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.classification import (
@@ -120,7 +121,7 @@ class Evaluator:
         self._task = task
         self._device = device
 
-        micro_batch_size = math.ceil(batch_size / task.parts)
+        micro_batch_size = math.ceil(batch_size / released_names.micro_batches(task))
         self.batch_size = min(_BATCH_SIZE_FACTOR * micro_batch_size, _MAX_BATCH_SIZE)
         if omit_bad_samples and type(task.held_out) is not Samples:
             self.batch_size = 1  # an unreadable sample must not take others with it
@@ -348,11 +349,11 @@ class Evaluator:
             loss = math.nan
         is_finite = abs(loss) < MAX_LOSS
 
-        correct = 0 if math.isnan(loss) else task.right(outputs, targets)
+        correct = 0 if math.isnan(loss) else released_names.count_correct(task, outputs, targets)
         if not 0 <= correct <= count:
             raise OperatorError(
-                f"the task reports {correct} correct predictions for {count} samples: {type(task).__name__}.right "
-                "must return the number of correct predictions in a batch"
+                f"the task reports {correct} correct predictions for {count} samples: "
+                f"{type(task).__name__}.count_correct must return the number of correct predictions in a batch"
             )
 
         means = {}

@@ -12,6 +12,7 @@ from appliance.protocol.stored_texts import is_warning_note
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
+from appliance.trainer import released_names
 from appliance.trainer.loading import task_code
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.programs.failures import advise
@@ -90,6 +91,8 @@ def load(  # noqa: PLR0917 - most callers pass three
     if not hasattr(task, "name"):
         raise OperatorError(f"task.name: {settings.name} returned a task without a name; set the attribute name")
     _validate_class_names(task)
+    for warning in released_names.describe_ignored(task):
+        log.warning("%s", warning)
 
     for note in task.notes:
         is_warning = _is_warning(note, mode, marks_warnings=is_tabular or reads_images)

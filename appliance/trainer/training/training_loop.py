@@ -10,6 +10,7 @@ from torch import Tensor
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.protocol.settings import Training
+from appliance.trainer import released_names
 from appliance.trainer.datasets.sample_datasets import Batch, batch_to, split_indices
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.forward_pass import compute_loss, ignores_all_targets, run_network
@@ -123,8 +124,9 @@ class TrainingLoop:
         task = self._task
         gradients = self._compute_gradients(features, targets)
         gradients = self._proximal.add_to(gradients)
-        if task.largest_gradient is not None:
-            gradients = _clip_grad_norm(gradients, task.largest_gradient)
+        max_grad_norm = released_names.max_grad_norm(task)
+        if max_grad_norm is not None:
+            gradients = _clip_grad_norm(gradients, max_grad_norm)
 
         lr_factor = task.schedule(self._round, fraction)
         self._optimizer.step(gradients, lr_factor)
@@ -153,19 +155,19 @@ class TrainingLoop:
             self._checker.check_batch(batch, self._indices)
 
     def _accumulate_gradients(self, batch: Batch) -> Gradients:
-        """Return a mini-batch's gradients, computed in up to ``Task.parts`` micro-batches.
+        """Return a mini-batch's gradients, computed in up to ``Task.micro_batches`` micro-batches.
 
         If BatchNorm rejects a micro-batch of one sample, the mini-batch is repeated in micro-batches of at least two.
         """
         count = len(self._indices)
-        parts = self._task.parts
-        if parts > 1 and not is_stacked(batch, count):
+        micro_batches = released_names.micro_batches(self._task)
+        if micro_batches > 1 and not is_stacked(batch, count):
             raise OperatorError(
-                f"the task {self._task.name}: parts needs batches of tensors whose first dimension is the sample; set "
-                "parts = 1"
+                f"the task {self._task.name}: micro_batches needs batches of tensors whose first dimension is the "
+                "sample; set micro_batches = 1"
             )
 
-        sizes = [len(part) for part in self._indices.chunk(parts)]
+        sizes = [len(part) for part in self._indices.chunk(micro_batches)]
         may_repeat = 1 in sizes and count > 1
         saved_buffers = []
         if may_repeat:
@@ -184,8 +186,8 @@ class TrainingLoop:
 
         for buffer, saved in saved_buffers:
             buffer.copy_(saved)
-        fewer_parts = min(parts, count // 2)
-        larger_sizes = [len(part) for part in self._indices.tensor_split(fewer_parts)]
+        fewer_micro_batches = min(micro_batches, count // 2)
+        larger_sizes = [len(part) for part in self._indices.tensor_split(fewer_micro_batches)]
         return self._sum_micro_batches(batch, larger_sizes)
 
     def _sum_micro_batches(self, batch: Batch, sizes: Sequence[int]) -> Gradients:

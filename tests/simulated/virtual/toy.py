@@ -29,11 +29,11 @@ class Toy(Task):
     def network(self) -> nn.Module:
         return nn.Linear(4, 3 if self.odd == "other-shapes" else 2)
 
-    def right(self, outputs: Tensor, targets: Tensor) -> int:
+    def count_correct(self, outputs: Tensor, targets: Tensor) -> int:
         """Count correct predictions. ``many-right`` mimics a segmentation task that counts pixels, not samples."""
         if self.odd == "raises":
             raise ZeroDivisionError("a bug in the task")
-        return super().right(outputs, targets) + (1000 if self.odd == "many-right" else 0)
+        return super().count_correct(outputs, targets) + (1000 if self.odd == "many-right" else 0)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the loss. ``negative-loss`` mimics a Gaussian likelihood, whose loss can be negative."""

@@ -203,10 +203,10 @@ class OddGradientLayout(nn.Module):
         return inputs @ (self.matrix.t() * torch.arange(12.0).view(4, 3).to(inputs)) + (self.one + self.other)
 
 
-@pytest.mark.parametrize("hooks", [{}, {"largest_gradient": 0.5}])
+@pytest.mark.parametrize("hooks", [{}, {"max_grad_norm": 0.5}])
 def test_gradient_with_any_memory_layout_is_applied_correctly(hooks: dict[str, Any]) -> None:
     task = CustomTask(OddGradientLayout, **hooks)
-    assert matches_network(trained(task), reference_training(task, adam, hooks.get("largest_gradient")))
+    assert matches_network(trained(task), reference_training(task, adam, hooks.get("max_grad_norm")))
 
 
 def with_batchnorm(momentum: float | None = 0.1) -> nn.Module:
@@ -265,9 +265,9 @@ def test_single_leftover_sample_does_not_form_own_batch() -> None:
     assert trained(CustomTask(with_batchnorm, rows(count=21)))
 
 
-@pytest.mark.parametrize(("count", "parts"), [(13, 2), (20, 4), (20, 10)])
-def test_batchnorm_trains_although_micro_batch_would_have_one_sample(count: int, parts: int) -> None:
-    task = CustomTask(with_batchnorm, rows(count=count), parts=parts)
+@pytest.mark.parametrize(("count", "micro_batches"), [(13, 2), (20, 4), (20, 10)])
+def test_batchnorm_trains_although_micro_batch_would_have_one_sample(count: int, micro_batches: int) -> None:
+    task = CustomTask(with_batchnorm, rows(count=count), micro_batches=micro_batches)
     assert equal(interrupted(task, 3), trained(task))
 
 
@@ -283,7 +283,7 @@ def test_dry_run_also_tries_last_batch() -> None:
     trainer = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 3), inputs=in_pairs))
     with pytest.raises(RuntimeError, match="invalid for input of size 12"):
         trainer.dry_run(trainer.initial_model())
-    whole = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 4), parts=2))
+    whole = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 4), micro_batches=2))
     assert f"one batch   {SETTINGS.batch_size} rows, loss " in whole.dry_run(whole.initial_model())
 
 
@@ -320,7 +320,7 @@ def test_custom_optimizer_with_schedule_and_clipping_matches_reference(optimizer
         Experts,
         optimizer=lambda parameters, _: optimizer(parameters),
         schedule=lambda _, fraction: 1 - fraction / 2,
-        largest_gradient=0.3,
+        max_grad_norm=0.3,
     )
     update = trained(task)
     assert matches_network(update, reference_training(task, optimizer, 0.3, lambda fraction: 1 - fraction / 2))
@@ -328,7 +328,7 @@ def test_custom_optimizer_with_schedule_and_clipping_matches_reference(optimizer
 
 
 def test_gradient_accumulation_matches_full_batch() -> None:
-    whole, parts = trained(CustomTask(Tied)), trained(CustomTask(Tied, parts=3))
+    whole, parts = trained(CustomTask(Tied)), trained(CustomTask(Tied, micro_batches=3))
     assert all(np.allclose(whole[name], parts[name], atol=1e-5) for name in whole)
 
 

@@ -159,10 +159,10 @@ def linear(dtype=torch.float32):
 TORCH = {
     "lstm": lambda: ZooTask(partial(Recurrent, nn.LSTM), Samples(tokens(), labels())),
     "packed gru": lambda: ZooTask(partial(Recurrent, nn.GRU), texts(pad=False)),
-    "transformer": lambda: ZooTask(Translator, Samples((tokens(), tokens()), tokens()), 0, parts=2),
+    "transformer": lambda: ZooTask(Translator, Samples((tokens(), tokens()), tokens()), 0, micro_batches=2),
     "buffers": lambda: ZooTask(Buffers, floats(4)),
     "sparse buffer": lambda: ZooTask(Graph, floats(4)),
-    "sparse bag": lambda: ZooTask(bag, Samples(tokens(), labels()), parts=2, largest_gradient=1.0),
+    "sparse bag": lambda: ZooTask(bag, Samples(tokens(), labels()), micro_batches=2, max_grad_norm=1.0),
     "sparse adam": lambda: ZooTask(bag, Samples(tokens(), labels()), optimizer=sparse_adam),
     "3d": lambda: ZooTask(unet3d, floats(1, 4, 4, 4, targets=masks(4, 4, 4)), 0, 1, loss=masked_mean),
     "lazy": lambda: ZooTask(lazy, floats(2, 5)),

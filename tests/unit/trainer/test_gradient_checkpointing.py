@@ -27,7 +27,9 @@ def network(function, first=nn.Identity, last=linear):
 
 
 @pytest.mark.parametrize("first", [nn.Identity, linear])
-@pytest.mark.parametrize("create", [plain, partial(plain, parts=3), noiseless], ids=["plain", "parts", "private"])
+@pytest.mark.parametrize(
+    "create", [plain, partial(plain, micro_batches=3), noiseless], ids=["plain", "micro_batches", "private"]
+)
 def test_reentrant_checkpoint_does_not_change_the_update(create, first):
     trainer = create(network(reentrant, first))
     assert train(trainer) == train(create(network(lambda layer, rows: layer(rows), first)))
