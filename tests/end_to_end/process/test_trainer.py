@@ -41,7 +41,7 @@ EXPECTED_ERRORS: Mapping[str, str] = {
     "returns NaN": "training of round 7 diverged (a weight is not finite); "
     "lower training.learning_rate, which is 0.001",
     "counts too many": "the task reports 1000 correct predictions for 80 samples: "
-    "Faulty.right must return the number of correct predictions in a batch",
+    "Faulty.count_correct must return the number of correct predictions in a batch",
 }
 
 

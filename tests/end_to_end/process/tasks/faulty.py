@@ -61,8 +61,8 @@ class Faulty(Task):
                 inject()
         return loss
 
-    def right(self, outputs: Tensor, targets: Tensor) -> int:
-        return 1000 if self._should_inject("counts too many") else super().right(outputs, targets)
+    def count_correct(self, outputs: Tensor, targets: Tensor) -> int:
+        return 1000 if self._should_inject("counts too many") else super().count_correct(outputs, targets)
 
     def _should_inject(self, fault: str) -> bool:
         """Return whether this fault is requested, and clear the request if so."""
