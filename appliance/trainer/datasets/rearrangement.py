@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import numpy as np
 import torch
@@ -68,6 +69,11 @@ class _Subset(Stored):
         super().__init__(indices, collate_fn=getattr(dataset, "collate_fn", None))
         self._whole = dataset
         self._indices = indices
+
+    def __getitem__(self, index: int) -> Any:
+        """Return a sample, for a custom ``fit`` that reads a plain dataset through a ``DataLoader``."""
+        whole: Any = self._whole
+        return whole[int(self._indices[index])]
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
         """See ``Rows.batches``."""

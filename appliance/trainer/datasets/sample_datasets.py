@@ -64,6 +64,12 @@ class Rows(Protocol):
         """Return a digest of the data, which prevents resuming a training run on different data."""
 
 
+class MapStyle(Protocol):
+    """A dataset whose items are (features, target). PyTorch's ``Dataset`` declares no ``__len__``, but it needs one."""
+
+    def __getitem__(self, index: int, /) -> Any: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Samples:
     """An in-memory dataset.
@@ -217,7 +223,7 @@ class _SeededBatches:
                 raise
             return UnevenSamplesError(
                 f"the samples {indices[0]} and {other} have different shapes, so they can't form a batch; give them "
-                "one shape, pass a collate_fn to Stored, or set training.batch_size = 1"
+                "one shape, use Stored(dataset, collate_fn=...), or set training.batch_size = 1"
             )
 
         if not isinstance(batch, tuple | list):

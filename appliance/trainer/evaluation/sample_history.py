@@ -22,6 +22,7 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
+from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys
@@ -213,7 +214,7 @@ class SampleHistory:
             self._warn(f"only the validation split is used: {reason}")
 
         if not may_train:
-            task = task.with_all_rows_held_out()
+            task = wrap_datasets(task.with_all_rows_held_out())
             if samples is not None:
                 samples = for_validation_only(samples, task)
 
@@ -284,7 +285,7 @@ class SampleHistory:
         self.rows = "unseen"
         can_move = can_evaluate_training_set(self._study, task, samples)
         if not can_move:
-            task = task.with_all_rows_held_out()
+            task = wrap_datasets(task.with_all_rows_held_out())
             self.total_samples = max(self.total_samples, len(task.held_out))
             if samples is not None:
                 samples = for_validation_only(samples, task)

@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from appliance.protocol.study import Study
 from appliance.tables.report_lines import warning_line
+from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.datasets.rearrangement import can_join
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, for_validation_only
 from appliance.trainer.evaluation.sample_records import Record
@@ -23,7 +24,7 @@ FindTrained = Callable[[LoadedSamples], Comparison]
 def find_task_obstacle(study: Study, task: Task, samples: LoadedSamples | None, records: Sequence[Record]) -> str:
     """Return why a task can only evaluate its validation set, or ""."""
     if not can_evaluate_training_set(study, task, samples):
-        offered = task.with_all_rows_held_out()
+        offered = wrap_datasets(task.with_all_rows_held_out())
         if offered is task and len(task.training):
             return _ONLY_VALIDATION_REASON
         if samples is not None:

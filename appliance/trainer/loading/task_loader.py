@@ -13,6 +13,7 @@ from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
 from appliance.trainer import released_names
+from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.loading import task_code
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.programs.failures import advise
@@ -90,6 +91,7 @@ def load(  # noqa: PLR0917 - most callers pass three
         )
     if not hasattr(task, "name"):
         raise OperatorError(f"task.name: {settings.name} returned a task without a name; set the attribute name")
+    wrap_datasets(task)
     _validate_class_names(task)
     for warning in released_names.describe_ignored(task):
         log.warning("%s", warning)

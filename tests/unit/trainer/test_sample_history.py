@@ -17,6 +17,7 @@ from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.study_setup.study_file import study_from_mapping
 from appliance.tables.report_lines import WarningLine
+from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.evaluation import sample_records
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_keys import content_keys
@@ -209,16 +210,17 @@ def test_one_more_row_changes_the_validation_set_by_at_most_one_row(site):
         assert (after - before).total() + (before - after).total() <= 1
 
 
+@pytest.mark.parametrize("wrap", [Stored, lambda dataset: dataset], ids=["stored", "plain"])
 @pytest.mark.parametrize("has_ids", [True, False])
-def test_lazy_samples_are_left_out_by_their_ids_or_else_unknown(site, monkeypatch, has_ids):
+def test_lazy_samples_are_left_out_by_their_ids_or_else_unknown(site, monkeypatch, has_ids, wrap):
     samples = TensorDataset(torch.arange(100.0)[:, None].repeat(1, 4), torch.arange(100) % 3)
 
     def run(boundary, *parents):
         task, parts = CustomTask(partial(nn.Linear, 4, 3)), (range(boundary), range(boundary, 100))
-        task.training, task.held_out = (Stored(Subset(samples, part)) for part in parts)
+        task.training, task.held_out = (wrap(Subset(samples, part)) for part in parts)
         if has_ids:
             task.sample_ids = lambda dataset: [f"{index}.png" for index in parts[dataset is not task.training]]
-        monkeypatch.setattr(task_loader, "load", lambda *_, **__: task)
+        monkeypatch.setattr(task_loader, "load", lambda *_, **__: wrap_datasets(task))
         return site.run(*parents)
 
     second = run(50, run(80))

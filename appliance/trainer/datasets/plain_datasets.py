@@ -1,0 +1,67 @@
+"""Wraps the PyTorch datasets of a task in ``Stored``, and rejects what is no dataset."""
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from appliance.common.errors import OperatorError
+from appliance.trainer.datasets.sample_datasets import Stored
+from appliance.trainer.task import Task
+
+_SET_NAMES = {"training": "training set", "held_out": "validation set"}
+
+
+class _PlainDataset(Stored):
+    """A ``Stored`` that still has its dataset's items and attributes, because the task's hooks expect the dataset."""
+
+    def __getitem__(self, index: int) -> Any:
+        return self._dataset[index]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "_dataset":  # ``copy`` asks before ``_dataset`` exists
+            raise AttributeError(name)
+        return getattr(self._dataset, name)
+
+
+def wrap_datasets(task: Task) -> Task:
+    """Replace a task's map-style datasets with ``Stored``, and return the task. Raises OperatorError for other values.
+
+    ``Task.__init__`` leaves this to the trainer, because a subclass may still replace or wrap what it has passed.
+    """
+    for attribute, set_name in _SET_NAMES.items():
+        dataset = getattr(task, attribute)
+        if callable(getattr(dataset, "batches", None)):
+            continue
+        if problem := _find_problem(dataset):
+            raise OperatorError(f"the task {task.name}: its {set_name} is {problem}")
+        setattr(task, attribute, _PlainDataset(dataset))
+    return task
+
+
+def _find_problem(dataset: object) -> str:
+    """Return what a value is and what to pass instead, or "" for a map-style dataset."""
+    kind = type(dataset).__name__
+    if isinstance(dataset, DataLoader):
+        return "a DataLoader, but the trainer forms the batches itself; pass loader.dataset"
+    if isinstance(dataset, IterableDataset):
+        return (
+            f"an IterableDataset ({kind}), but the trainer reads samples by index; pass a map-style Dataset, or "
+            "use a training script"
+        )
+    if isinstance(dataset, str | bytes | os.PathLike):
+        return f"a path ({kind}); pass a Dataset that reads it"
+
+    # These have a length and items, but their items are no pairs of features and a target.
+    is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")
+    is_pair = isinstance(dataset, tuple) and len(dataset) == 2
+    if is_array or is_pair:
+        return f"of type {kind}, not a Dataset; pass TensorDataset(features, targets)"
+
+    for method in ("__getitem__", "__len__"):
+        if not hasattr(type(dataset), method):
+            return f"of type {kind}, which has no {method}; pass a map-style Dataset of (features, target)"
+    return ""
