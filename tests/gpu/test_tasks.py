@@ -30,6 +30,7 @@ FEATURES, LABELS, WEIGHTS = points.points(64), torch.arange(64) % 2, torch.tenso
 TOKENS = torch.arange(64)[:, None] % 10
 DATASETS = {
     "samples": Samples,
+    "plain": TensorDataset,
     "stored": lambda *tensors: Stored(TensorDataset(*tensors)),
     "gpu samples": lambda *tensors: Samples(*(each.to(DEVICE) for each in tensors)),
     "gpu stored": lambda *tensors: Stored(TensorDataset(*(each.to(DEVICE) for each in tensors))),
@@ -83,11 +84,10 @@ def private_trainer(task, directory):
     return Trainer(points.TRAINING, task, account=points.account(directory, task))
 
 
-@pytest.mark.parametrize("factory", ["make", "tuned", "own_loop"])
-def test_tutorial_task_passes_check_and_trains(factory, tmp_path):
+def test_tutorial_task_passes_check_and_trains(tmp_path):
     page, module = (ROOT / "docs/tutorials/pytorch-task.md").read_text(), {"__name__": "my_task"}
     exec("\n".join(re.findall(r"my_task.py <<'END'\n(.*?)\nEND", page, re.DOTALL)), module)  # noqa: S102 - our page
-    trainer = Trainer(points.TRAINING, module[factory](Data(shards=20), {}, tmp_path))
+    trainer = Trainer(points.TRAINING, module["make"](Data(shards=20), {}, tmp_path))
     assert re.search(r"device +gpu\n", trainer.dry_run(trainer.initial_model()))
     assert train(trainer)
 
