@@ -167,15 +167,20 @@ def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) ->
 @pytest.mark.release
 @pytest.mark.timeout(400)
 def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
-    """Only the number of rounds is lowered, which saves minutes."""
-    shorten = r"sed -i 's/^last = 30/last = 3/' \2\n\1"
-    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", shorten, "\n".join(_blocks("tutorials/pytorch-task.md")))
+    """The test makes the page's edit, and lowers the number of rounds. It also checks the reference's LoRA template."""
+    page = "tutorials/pytorch-task.md"
+    [budget] = _blocks(page, "toml")
+    lora_template = _blocks("reference/task-code.md")[0]
+    script = "".join([*_blocks(page), "p2pfl-node study list\n", lora_template])
+    edit = f"sed -i '/^\\[privacy]/a {budget.strip()}' private.toml\n"
+    script = script.replace("p2pfl-node check private", f"{edit}p2pfl-node check private")
+    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 30/last = 3/' \2\n\1", script)
     printed = _run_script(script, tmp_path, within_s=380)
-    for study in ("demo", "tuned", "own-loop"):
-        assert _best_loss(study, printed) < 1, printed
-    assert "probability of the answer" in printed
+
+    assert _best_loss("cnn", printed) < 1, printed
+    assert (tmp_path / "cnn.onnx").exists()
+    assert '"kind": "private"' in (tmp_path / "private.safetensors.json").read_text(encoding="utf-8")
     assert "this site can run the study letters" in printed
-    assert (tmp_path / "demo.safetensors").exists()
 
 
 def _best_loss(study: str, printed: str) -> float:
