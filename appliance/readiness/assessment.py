@@ -129,7 +129,7 @@ def _run(request: ReadinessRequest, depth: Depth) -> DryRun:
     if request.bundle is not None and task_type(study.task).runs_program:
         from appliance.readiness.program import dry_run_program  # noqa: PLC0415 - needs the node's libraries
 
-        return dry_run_program(config, study, request.bundle, request.base)
+        return dry_run_program(config, study, request.bundle, request.base, is_command=depth is Depth.REPORT)
 
     with code_folder(request.bundle, study.task, config.studies.code) as folder:
         studies = replace(config.studies, code=folder)

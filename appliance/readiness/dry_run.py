@@ -21,6 +21,7 @@ from appliance.readiness.environment import report_environment
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.study_setup.base_model import BaseModel
+from appliance.system.terminal import is_interactive
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import CodeMismatchError
 from appliance.trainer.programs.environment import find_task_dataset
@@ -63,6 +64,8 @@ class DryRunJob(Job[DryRun], frozen=True):
 
     @property
     def activity(self) -> str:
+        if self.code is not None and is_interactive():
+            return ""  # a progress bar would overwrite the code's output, and a debugger's prompt
         if not self.study.kind.has_model:
             return "loading the data, and running the analysis"
         if task_type(self.study.task).runs_program:

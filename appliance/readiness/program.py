@@ -29,19 +29,29 @@ from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import unaccounted_warning
 from appliance.study_setup.base_model import BaseModel
 from appliance.system.log_levels import errors_only
+from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.trainer.programs import program
 
 
-def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseModel | None) -> DryRun:
-    """Train a bundle's program for one round if this site trains, and then evaluate. Raises OperatorError."""
+def dry_run_program(
+    config: Config, study: Study, bundle: Bundle, base: BaseModel | None, *, is_command: bool = True
+) -> DryRun:
+    """Train a bundle's program for one round if this site trains, and then evaluate. Raises OperatorError.
+
+    Args:
+        is_command: false in the trainer, whose log also has the output of real rounds.
+    """
     machine = config.trainer
     if python := machine.python or trainer_python(config):
         machine = replace(machine, python=Path(python))
     setup = SiteSetup(name=config.node, datasets=config.data, machine=machine, code_dir=config.studies.code)
+    label = "" if is_command else f"{config.node}, dry run"
+    uses_terminal = is_command and is_interactive()
 
     with (
+        lending_terminal() if uses_terminal else contextlib.nullcontext(),
         tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as folder,
-        ProgramSite(study, bundle, setup, Path(folder)).serving() as site,
+        ProgramSite(study, bundle, setup, Path(folder), label=label, uses_terminal=uses_terminal).serving() as site,
         _logging_only_on_failure(site.settings.node_config_warnings(study.task)),
     ):
         initial, model = create_initial_model(site, study, base)

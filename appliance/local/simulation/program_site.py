@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import queue
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +11,6 @@ from pathlib import Path
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.common.text_sanitizing import escape_lines
 from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
@@ -26,6 +24,7 @@ from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
+from appliance.trainer.programs.echo import LineEcho
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
 
@@ -39,8 +38,22 @@ logger = logging.getLogger(__name__)
 class ProgramSite:
     """A ``SiteTrainer`` with all of its state in ``folder``."""
 
-    def __init__(self, study: Study, bundle: Bundle, setup: SiteSetup, folder: Path) -> None:
-        """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study."""
+    def __init__(
+        self,
+        study: Study,
+        bundle: Bundle,
+        setup: SiteSetup,
+        folder: Path,
+        *,
+        label: str | None = None,
+        uses_terminal: bool = False,
+    ) -> None:
+        """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study.
+
+        Args:
+            label: precedes each line of the program's output. None stands for the site's label.
+            uses_terminal: whether the program reads and writes the terminal itself, so that a debugger works.
+        """
         if conflict := find_budget_conflict(study, setup.datasets):
             raise OperatorError(conflict)
 
@@ -50,6 +63,8 @@ class ProgramSite:
         self._study = study
         self._bundle = bundle
         self._name = setup.name
+        self._label = setup.label if label is None else label
+        self._uses_terminal = uses_terminal
         self._folder = folder
         self._models = ModelStore(folder / "models")
         self._updates = UpdateStore(folder / "update")
@@ -119,7 +134,8 @@ class ProgramSite:
             self._run_program(assignment)
             result = assignment.wait()
         except OperatorError:
-            self._print_output()
+            if self._program is not None:
+                self._program.wait(FAILURE_EXIT_TIMEOUT_S)
             raise
         if result is None:
             raise OperatorError("the program was stopped")
@@ -150,15 +166,6 @@ class ProgramSite:
             program = self._launcher_thread.submit(self._start_program).result()
             is_newly_started = True
 
-    def _print_output(self) -> None:
-        """Print the end of the program's log, which is deleted with the workspace. An error has only one line."""
-        if self._program is None:
-            return
-        self._program.wait(FAILURE_EXIT_TIMEOUT_S)
-        if tail := self._program.output_tail():
-            sys.stderr.write(escape_lines(f"The end of the program's output at {self._name}:\n{tail}\n"))
-            sys.stderr.flush()
-
     def _close_program(self) -> None:
         if self._program is not None:
             self._program.close()
@@ -169,5 +176,6 @@ class ProgramSite:
 
     def _start_program(self) -> Program:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
-        self._program.start_training(self._folder / "workspace", self._folder / SOCKET, echoes=False)
+        echo = None if self._uses_terminal else LineEcho(self._label)
+        self._program.start_training(self._folder / "workspace", self._folder / SOCKET, echo)
         return self._program

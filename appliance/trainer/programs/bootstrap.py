@@ -76,18 +76,19 @@ def _record_failure(cause: BaseException | str) -> None:
     if isinstance(cause, str):
         failure = Failure(text=cause)
     else:
-        _print_traceback(cause)
+        _print_traceback(cause, setup["code"])
         failure = locate_failure(cause, Path(setup["code"]))
 
     failure_path(setup["scratch"]).write_text(json.dumps(failure))
 
 
-def _print_traceback(error: BaseException) -> None:
-    """Print an exception without the frames that have started the program."""
+def _print_traceback(error: BaseException, code: str) -> None:
+    """Print an exception without the frames that have started the program, and with paths relative to ``code``."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
-    traceback.print_exception(type(error), error, frames)
+    text = "".join(traceback.format_exception(type(error), error, frames))
+    sys.stderr.write(text.replace(f"{code}/", ""))
 
 
 def _run_script(name: str) -> None:

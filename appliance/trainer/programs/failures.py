@@ -4,6 +4,7 @@ A site's own interpreter imports this module, so it needs only the standard libr
 """
 
 import contextlib
+import os
 import subprocess
 import traceback
 from collections.abc import Iterator
@@ -45,6 +46,7 @@ _LINK_ADVICE = (
     "if the code reads this path from the site's data, add "
     'links = {{ "{name}" = "/srv/..." }} under [data.NAME] in node.toml, and run p2pfl-node reload'
 )
+_DEBUGGER_ADVICE = "breakpoint() works only under p2pfl-node check on a terminal (docs/reference/running-code.md)"
 _MAX_NAME_LENGTH = 200
 
 
@@ -88,7 +90,10 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
 
 
 def advise(error: BaseException) -> str:
-    """Return the remedy for a failed download or a missing relative file, after a semicolon; otherwise ""."""
+    """Return the remedy for a failed download, a missing relative file or a debugger, after "; "; otherwise ""."""
+    if type(error).__name__ == "BdbQuit" and not os.isatty(0):
+        return f"; {_DEBUGGER_ADVICE}"
+
     causes = list(_causes(error))
     if any(map(_is_download_error, causes)):
         return f"; {_DOWNLOAD_ADVICE}"

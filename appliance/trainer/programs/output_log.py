@@ -1,20 +1,18 @@
-"""Copies what a program prints to a log of bounded size in its workspace."""
+"""Copies what a program prints to a log of bounded size in its workspace, and to an ``Echo``."""
 
-import contextlib
 import logging
 import os
-import sys
 import threading
 from pathlib import Path
 from typing import IO
+
+from appliance.trainer.programs.echo import Echo
 
 LOG_FILE = "program-output.log"
 PREVIOUS_LOG_FILE = "program-output.1.log"
 MAX_LOG_BYTES = 4 * 2**20
 """A log of this size replaces the previous log, and a new one begins."""
 _CHUNK_BYTES = 2**16
-_TAIL_BYTES = 2**14
-_TAIL_LINES = 80
 _DRAIN_TIMEOUT_S = 2.0
 """A process that can't be killed may keep the pipe open."""
 
@@ -28,11 +26,9 @@ class OutputLog:
         pipe: the end for the program. The caller closes it once the program has started.
     """
 
-    def __init__(self, workspace: Path, *, echoes: bool) -> None:
-        """``echoes``: whether the output also goes to this process's standard error."""
+    def __init__(self, workspace: Path, echo: Echo) -> None:
         self._path = workspace / LOG_FILE
-        self._echoes = echoes
-        self._tail = b""
+        self._echo = echo
         self._has_warned = False
 
         reader, writer = os.pipe()
@@ -44,18 +40,12 @@ class OutputLog:
         """Wait for the remaining output of a program that has ended."""
         self._thread.join(_DRAIN_TIMEOUT_S)
 
-    def tail(self) -> str:
-        """Return the last lines of this run. They may quote the site's data."""
-        lines = self._tail.decode(errors="replace").expandtabs().splitlines()
-        return "\n".join(lines[-_TAIL_LINES:])
-
     def _copy(self, reader: int) -> None:
         with os.fdopen(reader, "rb", buffering=0) as pipe:
             while chunk := pipe.read(_CHUNK_BYTES):
-                self._tail = (self._tail + chunk)[-_TAIL_BYTES:]
                 self._append(chunk)
-                if self._echoes:
-                    _echo(chunk)
+                self._echo.write(chunk)
+        self._echo.finish()
 
     def _append(self, chunk: bytes) -> None:
         try:
@@ -68,9 +58,3 @@ class OutputLog:
             if not self._has_warned:
                 log.warning("%s lacks some of the program's output: %s", self._path, error.strerror)
             self._has_warned = True
-
-
-def _echo(chunk: bytes) -> None:
-    with contextlib.suppress(OSError, ValueError):  # standard error is closed
-        sys.stderr.buffer.write(chunk)
-        sys.stderr.buffer.flush()

@@ -15,12 +15,14 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
+from appliance.system.terminal import STDERR, STDIN
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
+from appliance.trainer.programs.echo import Echo
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.links import remove_former_links
@@ -59,28 +61,41 @@ class Program:
         """The ID of the subreaper from which all of the program's processes descend, once it has started."""
         return None if self._process is None else self._process.pid
 
-    def start_training(self, workspace: Path, socket: Path, *, echoes: bool = True) -> None:
-        """Start the program that does the study's work. Its output goes to a log in ``workspace``.
+    def start_training(self, workspace: Path, socket: Path, echo: Echo | None) -> None:
+        """Start the program that does the study's work. Its output goes to a log in ``workspace``, and to ``echo``.
 
-        Args:
-            echoes: whether the output also goes to this process's standard error.
+        With None for ``echo``, the program reads and writes this process's terminal instead.
         """
         task = self.study.task
         for warning in self._site.node_config_warnings(task):
             log.warning("study %s: %s", self.study.name, warning)
-        self._log = OutputLog(workspace, echoes=echoes)
-        with self._log.pipe as output:
-            if runner := task_type(task).runner_module:
-                self.start([runner], workspace, socket, output, python=sys.executable)
-                return
 
-            arguments = task_type(task).script_arguments
-            if arguments is None:
-                arguments = [self.study.name]
-            self.start([task.options["script"], *arguments], workspace, socket, output)
+        if runner := task_type(task).runner_module:
+            arguments: list[object] = [runner]
+            python = sys.executable
+        else:
+            script_arguments = task_type(task).script_arguments
+            if script_arguments is None:
+                script_arguments = [self.study.name]
+            arguments = [task.options["script"], *script_arguments]
+            python = ""
+
+        if echo is None:
+            self.start(arguments, workspace, socket, STDERR, python=python, stdin=STDIN)
+            return
+        self._log = OutputLog(workspace, echo)
+        with self._log.pipe as output:
+            self.start(arguments, workspace, socket, output, python=python)
 
     def start(
-        self, arguments: list[object], workspace: Path, socket: Path, output: IO[bytes] | None, *, python: str = ""
+        self,
+        arguments: list[object],
+        workspace: Path,
+        socket: Path,
+        output: IO[bytes] | int | None,
+        *,
+        python: str = "",
+        stdin: int = subprocess.DEVNULL,
     ) -> None:
         """Start a script or a module in the working directory ``workspace``, by default in the site's interpreter."""
         command = bootstrap.command(python or self._site.python, *arguments)
@@ -94,6 +109,7 @@ class Program:
         self._directory.set_workspace(workspace, reserved=links)
         self._link_packages()
 
+        uses_terminal = stdin == STDIN
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
@@ -103,10 +119,12 @@ class Program:
                 command,
                 cwd=workspace,
                 env=environment,
-                stdin=subprocess.DEVNULL,
+                stdin=stdin,
                 stdout=output,
                 stderr=output,
-                process_group=0,
+                # Job control would stop a background group of this session as soon as it reads the terminal.
+                start_new_session=uses_terminal,
+                process_group=None if uses_terminal else 0,
             )
 
     def _link_packages(self) -> None:
@@ -136,14 +154,6 @@ class Program:
 
         status = self.wait(timeout_s=0) or 0
         return Failure(text=describe_exit(status))
-
-    def output_tail(self) -> str:
-        """Return the end of what ``start_training``'s program has printed, with paths relative to its bundle."""
-        if self._log is None:
-            return ""
-        if self.wait(timeout_s=0) is not None:
-            self._log.drain()
-        return self._log.tail().replace(f"{self._code}/", "")
 
     def save_output(self) -> None:
         """Add the files that the program has written into its code directory to its workspace."""

@@ -30,6 +30,7 @@ from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
+from appliance.trainer.programs.echo import RawEcho
 from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
@@ -127,7 +128,7 @@ class ProgramRunner:
                 program, bundle = self._prepare(site, study)
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
-                program.start_training(workspace, self.socket)
+                program.start_training(workspace, self.socket, RawEcho())
                 status = self._wait(site, order, program, data)
                 if status is _Outcome.OUTLASTS_STUDY:
                     problem = finish_script(site, program, self.approvals, self._hand_over)

@@ -20,6 +20,7 @@ from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.process.dataset_record import count_revisions
+from appliance.trainer.programs.echo import RawEcho
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment, task_environment
 from appliance.trainer.programs.links import create_links
 from appliance.trainer.programs.program import Program
@@ -40,7 +41,7 @@ def run_script(folder, script, data, files=(), pinned=()):
     study = Study("mine", task=TaskSettings("script", options=options, bundle=bundle.digest, files=dict(pinned)))
     site = SiteSettings(data, Machine(python=Path(sys.executable)))
     with contextlib.closing(Program(study, bundle, site, folder / "scratch")) as program:
-        program.start_training(folder / "workspace", folder / "no-socket")
+        program.start_training(folder / "workspace", folder / "no-socket", RawEcho())
         return program.failure() if program.wait(60) else None
 
 

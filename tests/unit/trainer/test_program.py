@@ -13,6 +13,7 @@ from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.programs import output_log
 from appliance.trainer.programs import program as program_module
+from appliance.trainer.programs.echo import RawEcho
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
 from tests.end_to_end.process.waiting import until
@@ -32,8 +33,13 @@ def running(folder, files, script="train.py", **options):
     bundle = Bundle(files)
     study = Study("mine", task=TaskSettings("script", options={"script": script, **options}, bundle=bundle.digest))
     with contextlib.closing(Program(study, bundle, SiteSettings(Data(), Machine()), folder / "scratch")) as program:
-        program.start_training(folder, folder / "no-socket")
+        program.start_training(folder, folder / "no-socket", RawEcho())
         yield program
+
+
+def logged(folder):
+    log = folder / output_log.LOG_FILE
+    return log.read_text().rstrip() if log.exists() else ""
 
 
 @pytest.mark.parametrize(
@@ -117,7 +123,7 @@ def test_script_leaves_the_same_files_as_with_python_alone(tmp_path, ending):
 
     with running(tmp_path, files, arguments=arguments) as program:
         assert program.wait(60) == expected.returncode
-        assert program.output_tail() == expected.stderr.decode().replace(f"{home}/", "").rstrip()
+    assert logged(tmp_path) == expected.stderr.decode().replace(f"{home}/", "").rstrip()
     for name in ("unclosed.out", "atexit.out", "thread.out"):
         assert (tmp_path / name).read_bytes() == (home / name).read_bytes() != b""
 
@@ -126,7 +132,7 @@ def test_script_leaves_the_same_files_as_with_python_alone(tmp_path, ending):
 def test_script_gets_the_name_of_its_study_only_without_arguments(tmp_path, options, printed):
     with running(tmp_path, {"train.py": "import sys; print(sys.argv[1:])"}, **options) as program:
         assert program.wait(30) == 0
-        assert program.output_tail() == printed
+    assert logged(tmp_path) == printed
 
 
 def test_copy_of_the_bundle_replaces_no_file_and_follows_no_link(tmp_path):
