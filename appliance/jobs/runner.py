@@ -21,6 +21,7 @@ from appliance.jobs.terminal import Terminal
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.system.hidden_paths import explain_hidden_paths
 from appliance.system.output_files import replacing
+from appliance.trainer.loading.task_errors import print_traceback
 
 _ACCESS_ERRORS = ("No such file", "Permission denied", "Read-only file system")
 
@@ -67,6 +68,7 @@ def execute_job(
     except MemoryError:
         raise OperatorError("out of memory; use less data, or a machine with more memory") from None
     except OperatorError as error:
+        print_traceback(error)
         message = _add_remedy(str(error), job, site)
         error.args = (message,)
         raise

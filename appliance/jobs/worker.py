@@ -22,6 +22,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.jobs import messages
 from appliance.jobs.missing_modules import describe_missing_module
 from appliance.system.sandbox import has_sandbox
+from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.programs.descendants import fork_under_subreaper
 
 _STDIN = 0
@@ -117,6 +118,7 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
         result = job.run(_RemoteCaller(reader, writer))
         return [messages.Finished(), result]
     except ApplianceError as error:
+        print_traceback(error)
         reason = str(error)
     except ModuleNotFoundError as error:
         description = describe_missing_module(error) or error

@@ -24,6 +24,7 @@ from appliance.study_setup.base_model import BaseModel
 from appliance.system.terminal import is_interactive
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import CodeMismatchError
+from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.programs.environment import find_task_dataset
 
 
@@ -89,6 +90,9 @@ class DryRunJob(Job[DryRun], frozen=True):
         run = assessment.run
         if run is None:
             errors = [obstacle.error for obstacle in assessment.obstacles]
+            for error in errors:
+                print_traceback(error)
+
             reasons = [str(error) for error in errors]
             if self.repin_hint and any(isinstance(error, CodeMismatchError) for error in errors):
                 reasons.append(self.repin_hint)

@@ -26,6 +26,7 @@ from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.tables.errors import EmptySetError
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.bundle_folder import fetch_bundle
+from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
 from appliance.trainer.programs.environment import find_task_dataset
 
@@ -109,6 +110,8 @@ def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResul
     depth = Depth.FIRST_STEP if order.loads_data and not skip_reason else Depth.SETTINGS
     assessment = assess_readiness(request, depth, reading=lambda: _reading_complete_export(watch))
 
+    for obstacle in assessment.obstacles:
+        print_traceback(obstacle.error, label=f"{config.node}, dry run")
     if assessment.obstacles:
         return _describe_obstacles(assessment.obstacles, study)
     if assessment.run is not None:

@@ -76,7 +76,7 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
     If none did, describe ``error`` without a location.
     """
     advice = advise(error)
-    for cause in _causes(error):
+    for cause in causes(error):
         frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(cause.__traceback__)]
         if isinstance(cause, SyntaxError):  # its location is not in the traceback
             frames.append((cause.filename or "", cause.lineno or 0))
@@ -94,17 +94,17 @@ def advise(error: BaseException) -> str:
     if type(error).__name__ == "BdbQuit" and not os.isatty(0):
         return f"; {_DEBUGGER_ADVICE}"
 
-    causes = list(_causes(error))
-    if any(map(_is_download_error, causes)):
+    if any(map(_is_download_error, causes(error))):
         return f"; {_DOWNLOAD_ADVICE}"
 
-    for cause in causes:
+    for cause in causes(error):
         if name := _find_missing_relative_file(cause):
             return "; " + _LINK_ADVICE.format(name=name[:_MAX_NAME_LENGTH])
     return ""
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error, and then each exception that led to it."""
     cause: BaseException | None = error
     for _ in range(_MAX_CAUSES):
         if cause is None:

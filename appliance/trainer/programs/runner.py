@@ -162,6 +162,8 @@ class ProgramRunner:
             return
 
         report_code_failure(site, pending_work, bundle, failure)
+        if failure.exception is not None:
+            log_hint = f"the traceback is in {workspace / LOG_FILE}"
         site.fail(f"{failure}; {log_hint}", pending_work)
 
     def _hand_over(self) -> None:

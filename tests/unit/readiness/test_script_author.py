@@ -1,4 +1,4 @@
-"""What ``check`` and ``simulate`` show the author of a script."""
+"""What ``check`` and ``simulate`` show the author of a script or a task."""
 
 import os
 import pty
@@ -8,6 +8,7 @@ import termios
 
 import pytest
 from click.testing import CliRunner
+from joblib import parallel_config
 
 from appliance.cli.main import main
 from appliance.local.cluster import cli_command
@@ -69,6 +70,18 @@ def test_check_shows_the_traceback_once_and_says_that_a_debugger_needs_a_termina
     assert (result.exit_code, result.stderr.count("Traceback")) == (1, 1)
     assert 'File "train.py"' in result.stderr
     assert "terminal" in result.stderr.splitlines()[-1]
+
+
+def test_check_and_simulate_show_a_tasks_traceback_once(config, tmp_path):
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source" / "failing_task.py").write_text("def make(data, options, cache):\n    return options['x']\n")
+    invoke(config, "study", "new", "mine", "--bundle", "source", "--task", "failing_task:make")
+
+    for command in ("check", "simulate"):
+        with parallel_config("threading"):
+            result = invoke(config, command, "mine.toml")
+        assert (result.exit_code, result.stderr.count("Traceback")) == (1, 1), result.output
+        assert 'File "failing_task.py", line 2' in result.stderr
 
 
 @pytest.mark.ci_cases("continue")
