@@ -1,5 +1,6 @@
 """``p2pfl-node trainer``: runs the process that reads this site's data and trains on it."""
 
+import dataclasses
 import functools
 import os
 from collections.abc import Sequence
@@ -13,6 +14,7 @@ from appliance.cli.shared import log_setup
 from appliance.cli.shared.help_layout import Command
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
+from appliance.common.ids import Monotonic, NodeName
 from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import config_for_study
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
     from appliance.trainer.process.dataset_watch import DatasetWatch
     from appliance.trainer.process.study_session import Session
+    from appliance.trainer.process.supervisor import Supervised
     from appliance.trainer.process.task_process import ProcessSetup, Replacement
     from appliance.trainer.programs.site_settings import SiteSettings
 
@@ -78,7 +81,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.sandbox_report import SandboxReporter  # noqa: PLC0415 - as above
-    from appliance.trainer.process.supervisor import Supervised, SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
+    from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
 
     if parent is not None:
         exit_with_parent(parent)
@@ -90,12 +93,27 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     for file, config, settings in zip(files, configs, data_settings, strict=True):
         directory = folder or config.state / "trainer"
         setup = create_setup(file, config, settings, directory)
+        if len(configs) > 1:
+            setup = dataclasses.replace(setup, output_label=config.node)
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
-        processes += [SupervisedProcess(setup), AuxiliaryProcess(setup), DryRunProcess(setup, dry_run)]
+        for process in (SupervisedProcess(setup), AuxiliaryProcess(setup), DryRunProcess(setup, dry_run)):
+            processes.append(_LabelledProcess(node=config.node, process=process))
         if _is_service(directory):
             processes.append(SandboxReporter(setup.socket))
 
     Supervisor(processes).run()
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _LabelledProcess:
+    """Labels the log lines about a process with its node. The children that it forks inherit the label."""
+
+    node: NodeName
+    process: "Supervised"
+
+    def poll(self, now: Monotonic, *, stopping: bool) -> bool:
+        log_setup.name_node(self.node)
+        return self.process.poll(now, stopping=stopping)
 
 
 def create_setup(file: Path, config: Config, settings: DataSettings, directory: Path) -> "ProcessSetup":

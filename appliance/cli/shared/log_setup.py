@@ -24,6 +24,13 @@ def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
     return journal
 
 
+def name_node(node: NodeName) -> None:
+    """Label the following lines of the log with another node. The journal's entries have no label."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler.formatter, NodeFormatter):
+            handler.setFormatter(NodeFormatter(node))
+
+
 def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
     """Return the handler to install, and the same handler again if it is the journal's; otherwise None."""
     if "JOURNAL_STREAM" in os.environ:
@@ -36,8 +43,19 @@ def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | N
         return journal, journal
 
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(PlainFormatter(f"%(asctime)s {node} %(levelname)-7s %(message)s"))
+    handler.setFormatter(NodeFormatter(node))
     return handler, None
+
+
+class NodeFormatter(PlainFormatter):
+    """Labels each line with a node, also in a traceback, because several nodes may share a terminal."""
+
+    def __init__(self, node: NodeName) -> None:
+        super().__init__(f"%(asctime)s {node} %(levelname)-7s %(message)s")
+        self._node = node
+
+    def format(self, record: logging.LogRecord) -> str:
+        return super().format(record).replace("\n", f"\n{self._node} | ")
 
 
 class PriorityFormatter(PlainFormatter):

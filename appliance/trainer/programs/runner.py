@@ -30,7 +30,7 @@ from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
-from appliance.trainer.programs.echo import RawEcho
+from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
@@ -80,6 +80,7 @@ class ProgramRunner:
         settings_for: returns this site's settings for a study. Raises OperatorError if they exclude it.
         directory: the trainer's state directory.
         hand_over: makes another process do the site's work. This one must exit once ``run`` has returned.
+        output_label: see ``ProcessSetup``.
     """
 
     approvals: Approvals
@@ -88,6 +89,7 @@ class ProgramRunner:
     socket: Path
     directory: Path
     hand_over: Callable[[], None]
+    output_label: str = ""
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
@@ -128,7 +130,8 @@ class ProgramRunner:
                 program, bundle = self._prepare(site, study)
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
-                program.start_training(workspace, self.socket, RawEcho())
+                echo = LineEcho(self.output_label) if self.output_label else RawEcho()
+                program.start_training(workspace, self.socket, echo)
                 status = self._wait(site, order, program, data)
                 if status is _Outcome.OUTLASTS_STUDY:
                     problem = finish_script(site, program, self.approvals, self._hand_over)

@@ -2,7 +2,7 @@
 
 import logging
 
-from appliance.cli.shared.log_setup import DuplicateFilter
+from appliance.cli.shared.log_setup import DuplicateFilter, NodeFormatter, name_node
 from appliance.common.ids import Monotonic
 
 
@@ -40,6 +40,17 @@ def test_different_text_or_level_is_not_a_duplicate() -> None:
 def test_line_marked_as_news_is_never_suppressed() -> None:
     log = _Log()
     assert all(log.emit(1, "%s is down", "node3", is_news=True) for _ in range(10))
+
+
+def test_each_line_names_the_node_that_was_named_last(monkeypatch) -> None:
+    handler = logging.StreamHandler()
+    handler.setFormatter(NodeFormatter("node0"))
+    monkeypatch.setattr(logging.getLogger(), "handlers", [handler])
+    name_node("node1")
+
+    record = logging.makeLogRecord({"msg": "failed", "exc_info": (KeyError, KeyError(2), None)})
+    lines = handler.format(record).splitlines()
+    assert ["node1" in line for line in lines] == [True, True]
 
 
 def test_duplicate_filter_memory_is_bounded() -> None:
