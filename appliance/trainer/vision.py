@@ -1,11 +1,11 @@
-"""Makes a torchvision for CUDA importable with a CPU-only PyTorch. Transformers, peft and Lightning import it, too."""
+"""Makes a torchvision for CUDA importable with a CPU-only PyTorch. Transformers, peft and Lightning import it, too.
+
+Every process of a program imports this module first, so it imports as little as it can.
+"""
 
 import sys
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
-
-import torch
 
 _OPERATORS = ("torchvision::nms", "torchvision::qnms")
 _SCHEMA = "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor"
@@ -23,7 +23,7 @@ def declare_operators() -> None:
         sys.meta_path.insert(position, _Finder())
 
 
-class _Finder(MetaPathFinder):
+class _Finder:
     def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
         if fullname != "torchvision":
             return None
@@ -41,6 +41,9 @@ class _RetryingLoader(SourceFileLoader):
         except RuntimeError as error:
             if "torchvision::nms does not exist" not in str(error):
                 raise
+
+            import torch  # noqa: PLC0415 - torchvision has imported it
+
             for name in _OPERATORS:
                 torch.library.define(name, _SCHEMA)
             super().exec_module(module)

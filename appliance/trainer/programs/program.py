@@ -19,7 +19,7 @@ from appliance.system.terminal import STDERR, STDIN
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.workspace import copy_missing
-from appliance.trainer.programs import bootstrap
+from appliance.trainer.programs import bootstrap, site_customization
 from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.echo import Echo
@@ -135,6 +135,7 @@ class Program:
             links.mkdir()
             for package in ("appliance", "p2pfl_node"):
                 (links / package).symlink_to(installed / package)
+            (links / "sitecustomize.py").symlink_to(site_customization.__file__)
 
     def wait(self, timeout_s: float | None) -> int | None:
         """Return the exit status, which is negative for a signal, or None if the program is still running."""

@@ -82,6 +82,39 @@ def test_script_imports_its_helper_and_may_have_directories_that_are_no_packages
         assert program.wait(30) == 0
 
 
+IMPORTS_TORCHVISION = """\
+import multiprocessing, sys
+assert "torch" not in sys.modules
+import torchvision
+
+if __name__ == "__main__":
+    worker = multiprocessing.get_context("spawn").Process()
+    worker.start()
+    worker.join()
+    sys.exit(worker.exitcode)
+"""
+FAKE_LIBRARIES = {
+    "torch.py": "import types\ndefined = {}\nlibrary = types.SimpleNamespace(define=defined.setdefault)",
+    "torchvision.py": "import torch\nif not torch.defined: raise RuntimeError('torchvision::nms does not exist')",
+}
+
+
+def test_script_and_its_workers_import_torchvision_without_declaring_its_operators(tmp_path):
+    with running(tmp_path, {"train.py": IMPORTS_TORCHVISION, **FAKE_LIBRARIES}) as program:
+        assert program.wait(30) == 0
+
+
+def test_interpreters_own_sitecustomize_still_runs(tmp_path):
+    script = """\
+import os, subprocess, sys
+os.environ["PYTHONPATH"] += os.pathsep + os.path.dirname(__file__) + "/site"
+subprocess.run([sys.executable, "-c", "import sitecustomize; print(sitecustomize.OWNER)"])
+"""
+    with running(tmp_path, {"train.py": script, "site/sitecustomize.py": "OWNER = 'the site'"}) as program:
+        assert program.wait(30) == 0
+    assert logged(tmp_path) == "the site"
+
+
 ORDINARY_SCRIPT = """\
 import argparse, atexit, multiprocessing, pathlib, pickle, sys, threading
 

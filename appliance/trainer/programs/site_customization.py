@@ -1,0 +1,27 @@
+"""The ``sitecustomize`` of a program. Python runs it first, also in the workers of torchrun and multiprocessing.
+
+A program may start any other Python too, so this file must be valid for older versions.
+"""
+
+import importlib.machinery
+import importlib.util
+import os
+import sys
+
+
+def _run_hidden_module() -> None:
+    """Run the interpreter's own ``sitecustomize``, if it has one."""
+    other_directories = [directory for directory in sys.path if directory != os.path.dirname(__file__)]
+    spec = importlib.machinery.PathFinder.find_spec("sitecustomize", other_directories)
+    if spec is not None and spec.loader is not None:
+        module = importlib.util.module_from_spec(spec)
+        sys.modules["sitecustomize"] = module
+        spec.loader.exec_module(module)
+
+
+if __name__ == "sitecustomize":
+    if tuple(sys.version_info) >= (3, 11):
+        from appliance.trainer.vision import declare_operators
+
+        declare_operators()
+    _run_hidden_module()
