@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
+import numpy as np
 from msgspec import Meta, Struct
 
 from appliance.aggregation.serialization import (
     Metadata,
     encode_header,
+    network_arrays,
     read_layout,
     read_metadata,
     read_network_layout,
@@ -117,6 +119,16 @@ def with_weights_of(base: Buffer, model: Buffer) -> Iterator[bytes | memoryview]
     for tensor in layout:
         buffer = base_buffers.get(tensor.name, model_buffers[tensor.name])
         yield from read_chunks(buffer)
+
+
+def has_same_parameters(model: bytes, update: bytes) -> bool:
+    """Return whether an update differs from its base model in statistics at most. Raises RemoteError."""
+    base_arrays = network_arrays(model)
+    parameters = {tensor.name for tensor in read_layout_with_roles(model) if role_of(tensor) == "parameter"}
+    for name, array in network_arrays(update).items():
+        if name in parameters and not np.array_equal(array, base_arrays[name]):
+            return False
+    return True
 
 
 def role_of(tensor: TensorLayout) -> TensorRole:

@@ -2,11 +2,13 @@
 
 import contextlib
 import tempfile
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from appliance.aggregation.model_description import has_same_parameters
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
@@ -20,9 +22,9 @@ from appliance.federation.secagg.encoding import incompressible_bytes
 from appliance.jobs.site_python import trainer_python
 from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
-from appliance.local.simulation.site import SiteSetup, create_initial_model
+from appliance.local.simulation.site import SiteSetup, Submission, create_initial_model
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND
+from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.study import Study
 from appliance.readiness.participation import find_exclusion
 from appliance.readiness.report import DryRun, report_rows
@@ -31,6 +33,11 @@ from appliance.study_setup.base_model import BaseModel
 from appliance.system.log_levels import errors_only
 from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.trainer.programs import program
+
+_UNCHANGED_WARNING = (
+    "training changed no weight. Check that the optimizer steps the model that the code submits, and that its "
+    "learning rate is not 0."
+)
 
 
 def dry_run_program(
@@ -57,9 +64,11 @@ def dry_run_program(
         initial, model = create_initial_model(site, study, base)
         log = SimulatedLog(study, initial, model, [config.node])
         update = None
+        before = None
         if study.trains_at(config.node) and not study.is_evaluation_only:
             train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
             update = site.execute(train_order, model)
+            before = local_counts(train_order, update.result).metrics()
 
         weights = model
         if update is not None:  # like a global model, it needs the description, which names the tied tensors
@@ -73,15 +82,12 @@ def dry_run_program(
     samples = evaluation.result.samples if update is None else update.result.samples
     exclusion = find_exclusion(study, config.node, samples)
 
-    summary = "no metrics"
-    if metrics:
-        summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows"
-    if update is not None:
-        summary = f"an update with the weight {update.result.samples}; then {summary}"
     size = format_size(len(model))
     lines = report_rows("python", [escape_unprintable(site.settings.python)])
     lines += report_rows("model", [f"{size} per update"])
-    lines += report_rows("one round", [summary])
+    lines += report_rows("one round", _describe_round(update, before, metrics))
+    if update is not None and has_same_parameters(model, update.weights):
+        lines.append(format_warning(_UNCHANGED_WARNING))
 
     budget = study.privacy.epsilon
     if update is not None and budget is not None:
@@ -98,6 +104,23 @@ def dry_run_program(
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+def _describe_round(update: Submission | None, before: Metrics | None, after: Metrics | None) -> list[str]:
+    """Return the report's lines on a round. ``update`` is None if this site only evaluates."""
+    parts = []
+    if update is not None:
+        parts.append(f"trained on {update.result.samples} samples")
+
+    if after is None:
+        parts.append("no metrics")
+    elif update is None:
+        parts.append(f"validation loss {after.loss:.4g} on {after.samples} samples")
+    elif before is None:
+        parts.append(f"validation loss {after.loss:.4g} after; the training pass has no metrics")
+    else:
+        parts.append(f"validation loss {before.loss:.4g} before, {after.loss:.4g} after")
+    return textwrap.wrap("; ".join(parts), 66)
 
 
 @contextlib.contextmanager

@@ -96,7 +96,7 @@ def failure_at(cluster, name, node):
 def test_script_runs_only_after_a_review_that_accept_all_does_not_replace(cluster):
     listed = new_script(cluster, "script")
     assert "helpers/step.py" in listed
-    assert "weight 20" in cluster.run("check", "script.toml")
+    assert "trained on 20 samples" in cluster.run("check", "script.toml")
     assert "2 1.0000" in cluster.run("simulate", "script.toml", "--sites", "3")
     cluster.run("study", "start", "script.toml")
     until(lambda: cluster.invoke("study", "code", "script", node="node1").returncode == 0, "node1 has the code")

@@ -112,7 +112,7 @@ def test_failure_in_the_first_pass_shows_its_traceback_and_check_says_how_to_app
     script.write_text(SCRIPT.replace("arguments.key", "arguments.key.lower()"))
     [command] = re.findall(r"(?m)^ +p2pfl-node (study new .*)$", cluster.invoke("check", "typo.toml").stdout)
     cluster.run(*shlex.split(command))
-    assert "weight 20" in cluster.run("check", "typo.toml")
+    assert "trained on 20 samples" in cluster.run("check", "typo.toml")
 
 
 @pytest.mark.release

@@ -56,6 +56,8 @@ def test_check_and_simulate_show_the_output_and_the_warning_of_a_dropped_trainin
     assert checked.exit_code == 0
     assert "one epoch" in checked.stderr.splitlines()
     assert "train loss" in checked.stderr
+    assert "loss 4 before, 1 after" in checked.stdout
+    assert "no weight" not in checked.stdout
 
     simulated = CliRunner().invoke(main, ["simulate", str(study), "--sites", "3", "--rounds", "1"])
     assert simulated.exit_code == 0, simulated.output
@@ -65,6 +67,11 @@ def test_check_and_simulate_show_the_output_and_the_warning_of_a_dropped_trainin
     assert "one epoch" not in checked.stdout + simulated.stdout
 
 
+def test_check_warns_if_training_changes_only_statistics(config):
+    result = invoke(config, "check", draft(config, 'model["bn.running_mean"] = model["bn.running_mean"] + 1'))
+    assert (result.exit_code, "changed no weight" in result.stdout) == (0, True)
+
+
 def test_check_shows_the_traceback_once_and_says_that_a_debugger_needs_a_terminal(config):
     result = invoke(config, "check", draft(config, "breakpoint()"))
     assert (result.exit_code, result.stderr.count("Traceback")) == (1, 1)
@@ -72,16 +79,17 @@ def test_check_shows_the_traceback_once_and_says_that_a_debugger_needs_a_termina
     assert "terminal" in result.stderr.splitlines()[-1]
 
 
-def test_check_and_simulate_show_a_tasks_traceback_once(config, tmp_path):
+@pytest.mark.parametrize("command", ["check", "simulate"])
+def test_command_shows_a_tasks_traceback_once(config, tmp_path, command):
+    module = f"fails_in_{command}"  # a process imports only one bundle's module of each name
     (tmp_path / "source").mkdir()
-    (tmp_path / "source" / "failing_task.py").write_text("def make(data, options, cache):\n    return options['x']\n")
-    invoke(config, "study", "new", "mine", "--bundle", "source", "--task", "failing_task:make")
+    (tmp_path / "source" / f"{module}.py").write_text("def make(data, options, cache):\n    return options['x']\n")
+    invoke(config, "study", "new", "mine", "--bundle", "source", "--task", f"{module}:make")
 
-    for command in ("check", "simulate"):
-        with parallel_config("threading"):
-            result = invoke(config, command, "mine.toml")
-        assert (result.exit_code, result.stderr.count("Traceback")) == (1, 1), result.output
-        assert 'File "failing_task.py", line 2' in result.stderr
+    with parallel_config("threading"):
+        result = invoke(config, command, "mine.toml")
+    assert (result.exit_code, result.stderr.count("Traceback")) == (1, 1), result.output
+    assert f'File "{module}.py", line 2' in result.stderr
 
 
 @pytest.mark.ci_cases("continue")
