@@ -16,13 +16,22 @@ _INSPECTED_TARGETS = 16
 
 
 def format_report(
-    task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, device: str, warnings: list[str]
+    task: Task,
+    network: Network,
+    fingerprint: str,
+    searched: int,
+    batch: str,
+    *,
+    losses: str,
+    device: str,
+    warnings: list[str],
 ) -> str:
     """Return the report on a task, its network and its dry run.
 
     Args:
         searched: the number of training samples that were searched for bad data.
         batch: the result of training one batch.
+        losses: the validation loss before and after training; empty if the dry run has not measured both.
         warnings: problems of the dry run; empty ones are ignored.
     """
     rows = describe_task(task, fingerprint)
@@ -36,6 +45,8 @@ def format_report(
         rows.append(("local", _describe_local_layers(network)))
     rows.append(("device", device))
     rows.append(("one batch", batch))
+    if losses:
+        rows.append(("validation", losses))
 
     for warning in warnings:
         if warning:

@@ -278,6 +278,8 @@ def test_batchnorm_with_batch_size_one_is_rejected_with_remedy() -> None:
 
 def test_dry_run_also_tries_last_batch() -> None:
     def in_pairs(features: Tensor) -> Tensor:
+        if not torch.is_grad_enabled():  # an evaluation precedes the training
+            return features
         return features.view(len(features) // 2, 2, 4).flatten(0, 1)
 
     trainer = Trainer(SETTINGS, CustomTask(with_batchnorm, rows(count=SETTINGS.batch_size + 3), inputs=in_pairs))

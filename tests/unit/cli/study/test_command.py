@@ -397,7 +397,7 @@ def test_check_dry_runs_unapproved_study_and_leaves_no_files(folder: Path) -> No
     assert result.exit_code == 0, result.output
     first, *report = result.stdout.splitlines()
     assert first == f"{folder / 'tried.toml'}: this site can run the study digits"
-    assert [line.split()[0] for line in report[:6]] == ["task", "data", "model", "device", "one", "Warning:"]
+    assert [line.split()[0] for line in report[:6]] == ["task", "data", "model", "device", "one", "validation"]
     assert report[1].split(maxsplit=1)[1] == "1437 training rows, 360 validation rows"
     assert {path for path in folder.rglob("*") if path.name != "tried.toml"} == before, "it leaves nothing behind"
 
