@@ -132,6 +132,8 @@ def export(
     click.echo(f"{output.path}: {description}")
     click.echo(wrap(f"{form}, {size} bytes; {output.metadata_file}: metadata", "  "))
     _print_notes(converted.notes)
+    if form in ("safetensors", "committed") and out.suffix.lower() in (".pt", ".pth"):
+        _print_loading_line(out)
     if not can_read_trainer_dir(config):
         _print_notes([_GLOBAL_MODEL_NOTE])
 
@@ -232,6 +234,11 @@ def _print_notes(notes: list[str]) -> None:
     for note in notes:
         text = textwrap.fill(escape_unprintable(note), width=80, break_on_hyphens=False)
         click.echo(text, err=True)
+
+
+def _print_loading_line(path: Path) -> None:
+    _print_notes([f"{path.name} holds safetensors, which torch.load can't read. Load it with:"])
+    click.echo(f"  state_dict = safetensors.torch.load_file({str(path)!r})", err=True)
 
 
 def _write_verified(path: Path, content: bytes, *, overwrite: bool) -> None:

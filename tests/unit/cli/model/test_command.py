@@ -134,6 +134,13 @@ async def test_export_writes_committed_weights_and_metadata(
     assert msgspec.convert({**metadata["lineage"], "here": False}, LineageEntry) == fake.entries[1]
 
 
+@pytest.mark.parametrize(("name", "is_misleading"), [("m.pt", True), ("m.pth", True), ("m.safetensors", False)])
+async def test_export_with_pytorchs_suffix_prints_the_line_that_loads_it(folder, fake, tmp_path, name, is_misleading):
+    result = await _invoke(folder, fake, "export", 1, "--out", tmp_path / name)
+    assert result.exit_code == 0
+    assert (f"load_file('{tmp_path / name}')" in result.stderr) == is_misleading
+
+
 @pytest.mark.parametrize("is_withheld", [False, True])
 async def test_export_omits_the_metrics_that_the_report_withholds(folder, fake, tmp_path, is_withheld):
     total = build_performance("all", fake.entries[1].metrics, "other", role="mixed", sites=["node0"])
