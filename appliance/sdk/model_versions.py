@@ -41,7 +41,8 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
         return study.best.version
 
     if study.state == "finished":
-        raise OperatorError(f"the study {study.name} has no best model: no trained model was evaluated; use latest")
+        cause = "training changed no weight" if study.has_unchanged_weights else "no trained model was evaluated"
+        raise OperatorError(f"the study {study.name} has no best model: {cause}; use latest")
     if study.state == "paused":
         remedy = study.command
     else:

@@ -51,9 +51,9 @@ def fetch_summary(api: NodeApi, view: StudyView) -> ResultSummary:
         return summary
 
     if view.state == "finished":
+        cause = "training changed no weight" if view.has_unchanged_weights else "it ended without an evaluated model"
         raise OperatorError(
-            f"the study {view.name} has no result, because it ended without an evaluated model; "
-            f"see p2pfl-node study show {view.name}"
+            f"the study {view.name} has no result, because {cause}; see p2pfl-node study show {view.name}"
         )
     remedy = view.command or f"p2pfl-node study wait {view.name}"
     raise OperatorError(f"the study {view.name} has no evaluated model yet ({view.phrase}); run {remedy}")

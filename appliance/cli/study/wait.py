@@ -296,7 +296,7 @@ def _print_outcome(api: NodeApi, view: StudyView) -> None:
 def _print_model(api: NodeApi, view: StudyView) -> None:
     if view.best is not None:
         print_best_model(api, view)
-    elif view.model is not None and view.data.validation_changes:
+    elif view.model is not None and (view.data.validation_changes or view.has_unchanged_weights):
         click.echo(f"latest model: version {view.model.version}")  # a note says why none is the best
     elif view.model is not None:
         click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")

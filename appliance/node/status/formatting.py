@@ -301,6 +301,8 @@ def describe_trend(status: Status) -> str:
     """Describe whether the model is improving."""
     if any(study.name == status.study and study.only_judges for study in status.studies):
         return "Evaluation only: this study does not train."
+    if any(study.name == status.study and study.has_unchanged_weights for study in status.studies):
+        return "Training changed no weight."
     return _compare_with_best(status)
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from appliance.aggregation.model_description import unknown_roles_warning
 from appliance.aggregation.norm_limits import limited_sites
+from appliance.common.ids import Version
 from appliance.common.problems import Problem
 from appliance.common.problems import studies as table
 from appliance.common.quorum import max_byzantine
@@ -38,6 +39,13 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
         is_harmless = finding.kind == table.NO_METRICS.kind and not study.rounds.patience
         if is_harmless or state.state == "finished":
             notes.append(finding.what)
+        else:
+            problems.append(finding)
+
+    if _has_unchanged_weights(state):
+        finding = report(table.WEIGHTS_UNCHANGED, study=study.name)
+        if state.state == "finished":
+            notes.append(f"{finding.what} {finding.todo}")
         else:
             problems.append(finding)
     notes.extend(_report_notes(state, members))
@@ -83,6 +91,38 @@ def _site_problems(state: StudyState) -> Iterator[ProblemView]:
         yield report(table.UPDATE_LIMITED, node=site, study=name, version=version)
     for site, reason in find_outliers(history, state.study).items():
         yield report(table.METRICS_OUTLIER, node=site, study=name, reason=reason)
+
+
+def _has_unchanged_weights(state: StudyState) -> bool:
+    """Return whether each training round has kept its base's weights. An open study gets a few rounds to warm up."""
+    study = state.study
+    if study.is_evaluation_only:
+        return False
+
+    unchanged_rounds = 0
+    for version, study_round in state.study_rounds():
+        model = state.lineage.get(version)
+        if not study_round or model is None or not model.updates:
+            continue
+        adds_optimizer_state = study_round == 1 and bool(study.aggregation.spec.moments)
+        if model.digest == model.base or _has_zero_norms(state, base=version - 1):
+            unchanged_rounds += 1
+        elif not adds_optimizer_state:
+            return False
+
+    needed = 1 if state.state == "finished" else RECENT_ROUNDS
+    return unchanged_rounds >= needed
+
+
+def _has_zero_norms(state: StudyState, base: Version) -> bool:
+    """Return whether the sites have reported that a round's updates change no parameter.
+
+    Statistics and a server optimizer's state may change the model's digest all the same.
+    """
+    reports = state.study.of_training_sites(state.progress.sites.reports.get(base, {}))
+    if not reports or state.study.kind.sums_histograms:  # histograms have no norm
+        return False
+    return all(site_report.norms.parameters == 0 for site_report in reports.values())
 
 
 def _recent_trained_rounds(state: StudyState) -> list[GlobalModel]:

@@ -12,7 +12,7 @@ from appliance.node.status.data_warnings import DataWarning, data_fault
 from appliance.node.status.study_findings import study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
 from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
-from appliance.protocol.settings import Rounds
+from appliance.protocol.settings import Aggregation, Rounds
 from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import SiteView, StallView
@@ -60,6 +60,54 @@ def test_settings_without_effect_are_problems_after_three_rounds() -> None:
     assert kinds(trained(Rounds(watch="auroc"))) == ["watch-undefined"]
     assert kinds(trained(judged=Metrics(0.0, 1e15 / 3, 100))) == ["diverged"]
     assert kinds(trained(judged=Metrics(0.0, 0.3, 100))) == [], "a task without an accuracy"
+
+
+def with_digests(contents: str, study: Study | None = None) -> StudyState:
+    """Return a study with one model for each character. An upper-case one is a rollback."""
+    template = trained(versions=len(contents))
+    digests = [compute_digest(content.lower().encode()) for content in contents]
+    models = [replace(template.lineage.models[0], digest=digests[0])]
+    for version in range(1, len(contents)):
+        model = replace(template.lineage.models[version], digest=digests[version], base=digests[version - 1])
+        if contents[version].isupper():
+            model = replace(model, rolled_back_to=0, updates=0)
+        models.append(model)
+    return StudyState(study or template.study, template.initial, "node0", 0.0, models=models)
+
+
+@pytest.mark.parametrize(
+    ("contents", "is_reported"),
+    [("aaaa", True), ("aaAaa", True), ("aaa", False), ("aaaab", False), ("abbbbb", False), ("abAaaa", False)],
+)
+def test_unchanged_weights_are_a_problem_only_if_no_round_has_changed_them(contents, is_reported):
+    assert ("weights-unchanged" in kinds(with_digests(contents))) == is_reported
+
+
+def test_unchanged_weights_are_found_despite_a_server_optimizer_but_not_in_an_evaluation():
+    adaptive = Study("digits", aggregation=Aggregation(strategy="fedavgm"))
+    assert kinds(with_digests("abbbb", adaptive)) == ["weights-unchanged"]
+
+    evaluation = with_digests("aa", Study("digits", rounds=Rounds(last=0), initial="study:other"))
+    evaluation.state = "finished"
+    assert evaluation.study.is_evaluation_only
+    assert "no weight" not in str(study_findings(evaluation, 3))
+
+
+@pytest.mark.parametrize(("norm", "is_reported"), [(0.0, True), (0.5, False)])
+def test_shared_norms_show_that_only_statistics_have_changed(norm, is_reported):
+    state = with_digests("abcd")
+    reports = {"node0": SiteReport(100, norms=Norms(0.0, 1.0)), "node1": SiteReport(100, norms=Norms(norm, 1.0))}
+    state.progress = Progress(sites=SiteHistory(reports=dict.fromkeys(range(3), reports)))
+    assert ("weights-unchanged" in kinds(state)) == is_reported
+
+
+def test_finished_study_with_unchanged_weights_says_so_instead_of_lacking_an_evaluation():
+    state = with_digests("aa")
+    state.state = "finished"
+    _, notes = study_findings(state, 3)
+    view = replace(healthy().studies[0], name="digits", notes=notes)
+    assert view.has_unchanged_weights
+    assert "no weight" in healthy(study="digits", studies=[view]).trend
 
 
 def test_study_of_one_round_lacks_metrics_only_without_a_final_evaluation() -> None:
