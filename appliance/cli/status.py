@@ -20,6 +20,7 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.common.errors import OperatorError
+from appliance.common.problems import STATUS_COMMAND
 from appliance.config.config import load
 from appliance.node.status.formatting import (
     describe_command,
@@ -150,7 +151,8 @@ def _render_problems(state: Status) -> Iterator[RenderableType]:
             since = f" For {format_duration(problem.since_s)}."
         yield Text.assemble((problem.what, "red"), (since, "dim"))
         yield Padding.indent(Text(problem.todo), 2)
-        if problem.command:
+        is_this_command = problem.command == STATUS_COMMAND and problem.on == state.node
+        if problem.command and not is_this_command:
             command = Text.assemble(f"On {problem.on}: ", (with_config(problem.command), "bold"))
             yield Padding.indent(command, 2)
         yield ""

@@ -15,6 +15,7 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.summary_output import print_best_model
+from appliance.cli.study.code_failures import CodeFailureTimer
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
@@ -50,6 +51,8 @@ CATCH_UP_S = 5.0
 """The time allowed for a node that has found its leader to apply the log. Until then, its studies may be outdated."""
 AUTOMATIC_APPROVAL_S = 3.0
 TRAINER_POLL_INTERVAL_S = 2.0
+FAILURE_REPORT_S = 3.0
+"""The time allowed for a site that is missing to report how its code has failed."""
 INTERRUPTED_STATUS = 130
 _TRAINER = "this site's trainer"
 
@@ -67,8 +70,9 @@ _Notices = dict[object, list[str]]
 def wait(file: Path, name: str) -> None:
     """Show a study's progress until it finishes, then print its best model's result, or how to see an analysis's.
 
-    Exits with 1 if the study pauses itself or is deleted, if it lacks a class of some site, or if an analysis fails or
-    is stopped, or a ServerApp fails. Ctrl-C leaves the study running.
+    Exits with 1 if the study pauses itself or is deleted, if it lacks a class of some site, if its code fails
+    repeatedly at every site, or if an analysis fails or is stopped, or a ServerApp fails. Ctrl-C leaves the study
+    running.
     """
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
@@ -304,6 +308,7 @@ def _print_model(api: NodeApi, view: StudyView) -> None:
 
 def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReporter) -> StudyView:
     reported: _Notices = {}
+    failure_timer = CodeFailureTimer()
     responded_at = time.monotonic()
     while True:
         try:
@@ -324,6 +329,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
 
             notices = {}
             if view is not None:
+                failure_timer.require_working_code(status, view, responded_at)
                 notices = dict(_notices(status, view))
                 _update_bar(progress, view)
 
@@ -432,6 +438,8 @@ def _needs_notice(problem: ProblemView, status: Status, view: StudyView) -> bool
         return False  # see ``_data_notices``
     if problem.kind in ("approvals", "queue-blocked"):
         return False  # the notice about the study's state already describes these waits
+    if problem.kind == "site-task" and problem.since_s is not None and problem.since_s < FAILURE_REPORT_S:
+        return False  # a problem that names the exception may be about to replace it
     if problem.kind == "site-stopped" and problem.node == status.node:
         return False  # the leader's round may still list this node as absent after its restart
     return problem.study in (None, view.name) or problem.stops

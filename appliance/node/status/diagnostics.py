@@ -14,6 +14,7 @@ from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.common.problems import cluster as table
 from appliance.common.problems import faults as fault_table
+from appliance.common.problems.studies import CODE_FAILED
 from appliance.node.status.cluster_health import (
     ELECTION_GRACE_S,
     blocking_sites,
@@ -53,7 +54,7 @@ _ABSENCE_FAULT_AREAS = frozenset({"training", "state", "trainer", "task"})
 
 def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     """Return the status with its derived fields filled in, such as ``verdict``, ``nodes`` and ``problems``."""
-    problems = list(_find_problems(status, faults))
+    problems = _merge_code_failures(list(_find_problems(status, faults)), status.node)
     problems.sort(key=lambda problem: not problem.stops)  # the problems that stop training come first
 
     underway = describe_activity(status)
@@ -95,6 +96,9 @@ class FirstSeenTracker:
                 problems.append(problem)
 
         missing_s = {problem.node: problem.since_s for problem in problems if problem.kind.startswith("site-")}
+        for problem in problems:
+            if problem.kind == CODE_FAILED.kind and problem.stops:  # it has replaced the site's absence
+                missing_s[problem.node] = problem.since_s
         node_views = {node: replace(view, since_s=missing_s.get(node)) for node, view in status.nodes.items()}
         return replace(status, problems=problems, nodes=node_views)
 
@@ -109,6 +113,27 @@ def _find_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemV
         yield from _site_problems(status)
         yield from approval_problems(status)
     yield from host_problems(status)
+
+
+def _merge_code_failures(problems: list[ProblemView], local_node: NodeName) -> list[ProblemView]:
+    """Report a failure of a study's code once. It explains a site's absence, and this site's fault says more."""
+    absences = {problem.node: problem for problem in problems if problem.kind == table.ABSENCES["task"].kind}
+    failed_sites = {problem.node for problem in problems if problem.kind == CODE_FAILED.kind}
+    has_fault = any(problem.kind == fault_table.ERRORS["training"].kind for problem in problems)
+
+    merged = []
+    for problem in problems:
+        absence = absences.get(problem.node)
+        if problem is absence and problem.node in failed_sites:
+            continue
+
+        if problem.kind != CODE_FAILED.kind:
+            merged.append(problem)
+        elif problem.node != local_node:
+            merged.append(replace(problem, stops=absence is not None and absence.stops))
+        elif not has_fault:
+            merged.append(replace(problem, command=""))  # it would be the command that shows this problem
+    return merged
 
 
 def _consensus_problems(status: Status) -> Iterator[ProblemView]:

@@ -1,0 +1,78 @@
+"""A study whose code fails in a late round at every site, as ``status`` and ``study wait`` show it."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.cli.study import code_failures
+from appliance.cli.study import wait as study_wait
+from appliance.cli.study.code_failures import CodeFailureTimer
+from appliance.common.errors import OperatorError
+from appliance.federation.rounds.participant_state import FAILURE_RETRY_S
+from appliance.node.status.diagnostics import diagnose
+from appliance.node.status.study_views import _with_data_problems
+from appliance.sdk.views.studies import SiteView
+from tests.end_to_end.browser.scenes import NODES, error_fault, healthy
+from tests.unit.cli.study.test_wait import ScriptedApi
+
+MESSAGE = "KeyError: 2 (train.py, line 11); the traceback is in /state/program-output.log"
+
+
+def failing(nodes=NODES, exception="KeyError in train.py, line 11", message=MESSAGE, kind="other", state=None):
+    status = healthy()
+    view = replace(status.studies[0], left_s=28.0)
+    sites = {**view.sites, **dict.fromkeys(nodes, state or SiteView.missing("task"))}
+    failures = {view.name: exception} if exception else {}
+    views = dict(status.nodes)
+    for node in nodes:
+        views[node] = replace(views[node], data_problems={view.name: kind}, code_failures=failures)
+
+    view = _with_data_problems(replace(view, sites=sites), views)
+    status = replace(status, sites=sites, nodes=views, studies=[view], fault_areas=["training"])
+    return diagnose(status, [error_fault("training", message)])
+
+
+def observe(*periods):
+    """Show a timer each status for its number of seconds."""
+    timer = CodeFailureTimer()
+    statuses = [status for status, seconds in periods for _ in range(int(seconds))]
+    for now, status in enumerate(statuses):
+        timer.require_working_code(status, status.studies[0], now)
+
+
+def test_status_lists_each_sites_failure_once_and_promises_no_end():
+    status = failing()
+    assert sorted(problem.node for problem in status.problems if problem.node) == sorted(NODES)
+    assert [problem.kind for problem in status.problems if problem.node == status.node] == ["fault-training"]
+    assert status.studies[0].left_s is None
+    assert failing(NODES[:1]).studies[0].left_s == 28.0
+
+
+def test_wait_ends_with_the_place_of_the_traceback(monkeypatch):
+    monkeypatch.setattr(study_wait, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(code_failures, "REPEATED_AFTER_S", 0.0)
+    status = failing()
+    with pytest.raises(OperatorError, match=r"/state/program-output\.log"):
+        study_wait.follow_study(ScriptedApi(status, status, replace(status, is_member=False)), status.studies[0].name)
+
+
+@pytest.mark.parametrize("status", [failing(), failing(exception="")], ids=["bundle", "installed code"])
+def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
+    first_failure = status, FAILURE_RETRY_S
+    retry = failing(state=SiteView("training")), 100
+    observe(first_failure, retry)
+    with pytest.raises(OperatorError):
+        observe(first_failure, retry, (status, FAILURE_RETRY_S))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"nodes": NODES[:-1]},
+        {"exception": "FileNotFoundError in train.py, line 3"},
+        {"exception": "RuntimeError in train.py, line 3", "message": "RuntimeError: No CUDA GPUs are available"},
+        {"exception": "", "message": "trainer.device is cuda, but there is no GPU"},
+        {"kind": "missing-column"},
+    ],
+)
+def test_timer_keeps_waiting_for_data_devices_and_a_site_that_works(changes):
+    observe((failing(**changes), 100))
