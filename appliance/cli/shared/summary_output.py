@@ -13,9 +13,11 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.node.status.formatting import format_percent
 from appliance.protocol.settings import Privacy
+from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyView
 from appliance.sdk.views.summary import Performance, ResultSummary
+from appliance.task_types.registry import task_type
 
 _WIDTH = 79
 _GAP = "   "
@@ -28,6 +30,7 @@ def print_best_model(api: NodeApi, view: StudyView) -> None:
     """Print the short summary of a study that has a best model. Without a summary, print a warning and the version."""
     try:
         summary = api.summary(view.name)
+        study = api.study(view.name, archived=True).study
     except OperatorError as error:  # the command's exit status is that of the study
         click.echo(format_warning(f"the result's summary is not available: {error}"), err=True)
         if view.best is not None:
@@ -35,15 +38,20 @@ def print_best_model(api: NodeApi, view: StudyView) -> None:
         return
 
     notes = [note for note in summary.notes if note not in view.notes]  # the command prints the study's notes itself
-    print_summary(replace(summary, notes=notes), is_complete=False)
+    print_summary(replace(summary, notes=notes), is_complete=False, has_table=is_on_table(study))
 
 
-def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
+def is_on_table(study: Study) -> bool:
+    return task_type(study.task).source == "table"
+
+
+def print_summary(summary: ResultSummary, *, is_complete: bool, has_table: bool = True) -> None:
     """Print the best model's main metrics, with the notes that limit them.
 
     Args:
         is_complete: also print who trained and evaluated the model, all other metrics, each site's results, and the
             results of internal and external rows together.
+        has_table: whether to use the terms of a clinical prediction model, such as rows and internal validation.
     """
     if summary.version is None:
         click.echo("no trained model was evaluated, so none is the best")
@@ -57,12 +65,12 @@ def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
 
     metrics = list(summary.metrics) if is_complete else summary.main_metrics
     separate = summary.groups[:-1]
-    _print_groups(summary, separate or summary.groups, metrics)
+    _print_groups(summary, separate or summary.groups, metrics, has_table=has_table)
     lacks_main_metric = not any(set(metrics[:1]) & group.estimates.keys() for group in separate)
     if separate and (is_complete or lacks_main_metric):
-        _print_groups(summary, summary.groups[-1:], metrics)
+        _print_groups(summary, summary.groups[-1:], metrics, has_table=has_table)
     if is_complete and any(site.estimates for site in summary.by_site):
-        _print_sites(summary)
+        _print_sites(summary, has_table=has_table)
 
     _print_notes(summary, is_complete=is_complete)
     if not is_complete:
@@ -114,14 +122,16 @@ def _print_wrapped(text: str, first_indent: str) -> None:
     click.echo(wrapper.fill(escape_unprintable(text)))
 
 
-def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics: Iterable[str]) -> None:
+def _print_groups(
+    summary: ResultSummary, groups: Sequence[Performance], metrics: Iterable[str], *, has_table: bool
+) -> None:
     """Print a column for each group, and a row for each metric."""
     has_intervals = any(estimate.method for group in groups for estimate in group.estimates.values())
     corner = "(95 % interval)" if has_intervals else ""
     rows = [
-        [corner, *(_format_heading(summary, group) for group in groups)],
+        [corner, *(_format_heading(summary, group, has_table=has_table) for group in groups)],
         ["Sites", *map(_format_sites, groups)],
-        ["Rows", *(group.rows_text for group in groups)],
+        ["Rows" if has_table else "Samples", *(group.rows_text for group in groups)],
     ]
     if any(group.events is not None for group in groups):
         label = f"Events ({summary.event})" if summary.event else "Events"
@@ -140,13 +150,13 @@ def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics
     _print_table(rows)
 
 
-def _print_sites(summary: ResultSummary) -> None:
+def _print_sites(summary: ResultSummary, *, has_table: bool) -> None:
     """Print a row for each site, with the interval of the first metric and the value of the second."""
     first, *others = summary.main_metrics
     second = others[:1]
     has_events = any(site.events is not None for site in summary.by_site)
 
-    headings = ["Site", "Rows"]
+    headings = ["Site", "Rows" if has_table else "Samples"]
     if has_events:
         headings.append("Events")
     headings += [summary.metrics[metric] for metric in (first, *second)]
@@ -172,12 +182,12 @@ def _print_table(rows: Sequence[Sequence[str]]) -> None:
         click.echo(_GAP.join(cells).rstrip())
 
 
-def _format_heading(summary: ResultSummary, group: Performance) -> str:
+def _format_heading(summary: ResultSummary, group: Performance, *, has_table: bool) -> str:
     """Return a group's name. Internal rows have selected the model, unless an evaluation has new rows."""
     if group.role != "internal":
         return group.name
     if summary.source_study is None:
-        return f"{group.name} (optimistic)"
+        return f"{group.name} (optimistic)" if has_table else "validation"
     return f"{group.name} (may be optimistic)"
 
 

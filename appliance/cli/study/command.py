@@ -306,7 +306,7 @@ _add_state_command(
     confirmation="the study {} is resumed and continues when its turn comes",
 )
 _add_state_command(
-    "stop", help_text="Stop a study permanently. Its models are kept.", confirmation="the study {} is finished"
+    "stop", help_text="Stop a study permanently. Its models are kept.", confirmation="stopped the study {}"
 )
 
 

@@ -16,7 +16,7 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
-from appliance.cli.shared.summary_output import print_site_weights, print_summary
+from appliance.cli.shared.summary_output import is_on_table, print_site_weights, print_summary
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
@@ -80,7 +80,7 @@ def _model_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, a
     if as_json:
         click.echo(msgspec.json.encode(summary))
     elif folder is None:
-        print_summary(summary, is_complete=True)
+        print_summary(summary, is_complete=True, has_table=is_on_table(details.study))
         print_site_weights(details.view, details.study.privacy)
 
 

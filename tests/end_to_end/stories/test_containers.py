@@ -301,7 +301,7 @@ def _check_approval_required(sites: Sequence[Machine]) -> None:
     for site in sites:
         _run(site, REQUIRE_APPROVAL)
     first, *others = sites
-    _wait_until(first, "p2pfl-node study stop ann", "is finished")
+    _wait_until(first, "p2pfl-node study stop ann", "stopped the study")
     _run(first, START_STUDY)
     for site in others:
         assert "it has not approved the study" in _run(site, "p2pfl-node study show digits")

@@ -361,7 +361,7 @@ async def test_approval_is_not_sent_if_it_cannot_be_stored(folder: Path, fake: F
     [
         ("pause", "the study loans is paused"),
         ("resume", "the study loans is resumed"),
-        ("stop", "the study loans is finished"),
+        ("stop", "stopped the study loans"),
         ("delete", "the study loans is deleted"),
     ],
 )

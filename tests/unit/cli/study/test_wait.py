@@ -63,7 +63,7 @@ class ScriptedApi:
             raise status
         return status
 
-    def study(self, _):
+    def study(self, _, *, archived=False):
         return details()
 
     def summary(self, name):
@@ -95,6 +95,14 @@ def test_follow_survives_queue_pause_and_restart_and_names_each_wait_once(capsys
     assert PAUSED.command in err
     assert "round 7 of 30, about 5 min left" in err
     assert "\x1b" not in err
+
+
+@pytest.mark.parametrize(("task", "words"), [("tabular", ["internal", "Rows"]), ("script", ["validation", "Samples"])])
+def test_result_speaks_of_rows_only_for_a_table(capsys, monkeypatch, task, words):
+    study = replace(LOANS, task=replace(LOANS.task, name=task))
+    monkeypatch.setattr(ScriptedApi, "study", lambda *_, **__: details(study))
+    study_wait.follow_study(ScriptedApi(_with(FINISHED)), "loans")
+    assert re.findall("internal|validation|Rows|Samples", capsys.readouterr().out) == words
 
 
 @pytest.mark.parametrize("views", [(TRAINING, FINISHED), (FINISHED,)])
