@@ -1,5 +1,6 @@
 """The sentences that tell a reader how to interpret the figures of a summary."""
 
+import re
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
@@ -16,6 +17,7 @@ from appliance.task_types.registry import task_type
 
 FEW_EVENTS = 50
 """With fewer rows of a class, the normal interval of an AUROC can cover much less than 95 %."""
+_RANKING_METRIC = re.compile(r"auc|auroc|auprc|c.?index|concordance", re.IGNORECASE)
 
 
 Scope = Literal["main", "detail", "method"]
@@ -121,6 +123,13 @@ def _has_site_means(summary: ResultSummary, state: StudyState) -> bool:
     return bool(state.initial.metrics)
 
 
+def _site_mean_note(summary: ResultSummary) -> Note:
+    text = "A metric that the study's code computes is the mean of the sites' values, weighted by their rows."
+    if any(_RANKING_METRIC.search(name) for name in summary.metrics):
+        return Note(f"{text} For an AUROC or a C-index, that differs from the value of all rows together.")
+    return Note(text, "detail")
+
+
 def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
     if task_type(state.study.task).supports_predict:
         yield Note(
@@ -129,10 +138,7 @@ def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
 
     outcome = find_outcome(state.initial)
     if _has_site_means(summary, state):
-        yield Note(
-            "A metric that the study's code computes is the mean of the sites' values, weighted by their rows. For "
-            "an AUROC or a C-index, that differs from the value of all rows together."
-        )
+        yield _site_mean_note(summary)
     if outcome == "classes" and "auroc" in summary.metrics:
         yield Note("AUROC and F1 are averages over the classes.", "detail")
     if outcome != "binary":
