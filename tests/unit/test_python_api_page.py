@@ -67,7 +67,7 @@ def test_every_argument_of_submit_is_described():
     ("old", "new"),
     [
         ("answers_within_s=60.0", "answers_within_s=30.0"),
-        ("Site.work(study=None, *, initial=None, ", "Site.work(study=None, *, "),
+        ("Site.work(study=None, *, first=None, ", "Site.work(study=None, *, "),
         ("`Work.epochs` |", "|"),
         ("`Node.pause(study)`", "`Node.pause(study)`, `Node.delete(study)`"),
     ],
