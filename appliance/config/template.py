@@ -61,7 +61,11 @@ def _render_member(name: str, member: Member) -> str:
 
 
 def _render_dataset(name: str, data: Data) -> str:
-    pairs = render_pairs(_fields(data))
+    if data.is_plain_directory:  # the defaults describe the bundled digits, and would mislead
+        fields = {key: value for key, value in _fields(data).items() if value != getattr(Data(), key)}
+    else:
+        fields = _fields(data)
+    pairs = render_pairs(fields)
     return f"\n{_DATA_COMMENT}[data.{format_key(name)}]\n{pairs}"
 
 

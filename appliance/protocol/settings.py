@@ -326,6 +326,8 @@ BUILT_IN_TRAINING_TASKS = ("ann", "cnn", "tabular", IMAGE_TASK)
 STATISTICS_TASK = "statistics"
 """The name of the built-in analysis. An installed training task may have the same name."""
 SourceName = Literal["digits", "mnist", "table", "images"]
+DIRECTORY_DATASET = "directory"
+"""The name that commands give a dataset that is a plain directory."""
 
 
 class TaskSettings(Section, frozen=True):
@@ -454,6 +456,16 @@ class Data(Section, frozen=True):
         """The configured files and directories: the data, its validation set, and their tables of labels."""
         paths = (self.path, self.held_out, self.labels, self.held_out_labels)
         return [path for path in paths if isinstance(path, Path)]
+
+    @property
+    def is_plain_directory(self) -> bool:
+        """Whether the dataset has a path but no source that reads it, so that only a study's own code can."""
+        return self.source == "digits" and self.path is not None
+
+    @property
+    def default_name(self) -> str:
+        """The name that ``init`` gives the dataset."""
+        return DIRECTORY_DATASET if self.is_plain_directory else self.source
 
     @property
     def link_targets(self) -> list[Path]:

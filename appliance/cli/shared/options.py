@@ -6,11 +6,13 @@ import shlex
 import shutil
 import sys
 from pathlib import Path
+from typing import get_args
 
 import click
 from click.core import ParameterSource
 
 from appliance.config.config import DEFAULT_PATH
+from appliance.protocol.settings import Data, SourceName
 
 PROGRAM = "p2pfl-node"
 FILE = click.Path(path_type=Path)
@@ -87,6 +89,27 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
             return source, Path(os.path.expanduser(path))  # the shell leaves a ~ after the colon
         known = "digits, mnist:PATH (with MNIST/raw in it), table:FILE, images:DIR"
         return self.fail(f"{value!r} is not one of {known}", param, ctx)
+
+
+class SiteData(DataSource):
+    """Like ``DataSource``, but it also takes a plain directory, whose source is the default of ``Data``."""
+
+    name = f"DIR|{DataSource.name}"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> tuple[str, Path | None]:
+        text = str(value)
+        source, separator, _ = text.partition(":")
+        has_source = bool(separator) and source in get_args(SourceName)
+        if has_source or text in ("", "digits"):
+            return super().convert(value, param, ctx)
+
+        is_for_other_machine = os.path.isabs(text) and not os.path.exists(text)
+        if not os.path.isdir(text) and not is_for_other_machine:
+            problem = "is not a directory" if os.path.exists(text) else "does not exist"
+            self.fail(f"{text!r} {problem}; give a directory, digits, mnist:PATH, table:FILE or images:DIR", param, ctx)
+        return Data().source, Path(text)
 
 
 digest_option = click.option(

@@ -26,6 +26,14 @@ COMMANDS = dict(_walk(main, "p2pfl-node"))
 WITH_EXAMPLES = [path for path, command in COMMANDS.items() if command.examples]
 
 
+@pytest.fixture
+def _example_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    for name in "abc":
+        (tmp_path / name).mkdir()
+
+
 def _help(path):
     _, *words = path.split()
     result = CliRunner().invoke(main, [*words, "--help"], prog_name="p2pfl-node", terminal_width=78)
@@ -84,6 +92,7 @@ def test_main_commands_have_examples():
             assert command.examples, path
 
 
+@pytest.mark.usefixtures("_example_files")
 @pytest.mark.parametrize("path", WITH_EXAMPLES)
 def test_printed_examples_parse(path):
     examples = _printed_examples(path)
@@ -94,6 +103,7 @@ def test_printed_examples_parse(path):
         _parse(words)
 
 
+@pytest.mark.usefixtures("_example_files")
 def test_examples_of_study_new_combine_options_validly():
     for words in _printed_examples("p2pfl-node study new"):
         has_images = any(word.startswith("images:") for word in words)
