@@ -35,6 +35,7 @@ class Draft:
         bundle: the code that the study carries, if any.
         source: the directory that the bundle comes from.
         omitted: the entries of ``source`` that the bundle lacks.
+        excluded: the paths in ``source`` that are sites' data, or that ``--exclude`` names.
         weights: the files that ``--weights`` pins for the study's code, by their names in ``task.files``.
     """
 
@@ -46,4 +47,5 @@ class Draft:
     bundle: Bundle | None = None
     source: Path | None = None
     omitted: list[str] = field(default_factory=list)
+    excluded: list[str] = field(default_factory=list)
     weights: dict[str, PinnedFile] = field(default_factory=dict)

@@ -13,10 +13,11 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.drafting.draft import Draft, short_path
-from appliance.drafting.study_text import Target, pair, render, render_script_arguments
+from appliance.drafting.study_text import Target, pair, render, render_script, render_script_arguments
 from appliance.protocol.bundle import LISTING_FILE, Bundle
 from appliance.protocol.settings import SCRIPT_TASK, Training
 from appliance.study_setup.bundle_files import (
+    EXCLUDED_FILE,
     SOURCE_LINK,
     SUFFIX,
     collect_files,
@@ -35,23 +36,32 @@ _TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
 
 def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
     """Draft a study of a bundle's script or ``MODULE:FACTORY``."""
-    task = pair("name", entry)
     if entry.endswith(".py"):
         script = pair("script", os.path.normpath(entry), "each site's trainer starts it")
         task = f"{pair('name', SCRIPT_TASK)}\n[task.options]\n{script}"
         task += render_script_arguments(target)
-
-    training = Training(epochs=2, batch_size=32)
-    text = render(name, task, training, watch="loss", target=target)
+        text = render_script(name, task, target)
+    else:
+        training = Training(epochs=2, batch_size=32)
+        text = render(name, pair("name", entry), training, watch="loss", target=target)
     return Draft(text=text, report=[("task", entry)])
 
 
-def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]) -> Draft:
-    """Bundle the files of ``source``, and the files that the draft is about to write there. Raises OperatorError."""
+def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str], private: Collection[Path]) -> Draft:
+    """Bundle the files of ``source``, and the files that the draft is about to write there. Raises OperatorError.
+
+    The bundle has nothing of the ``private`` files and directories that are inside ``source``.
+    """
+    excluded = relative_names(private, source)
+    warnings = list(draft.warnings)
+    if any(path.resolve() == source.resolve() for path in private):
+        warnings.append(f"{source} has both the code and a site's data. Check that the bundle's files have no data.")
+    draft = dataclasses.replace(draft, excluded=excluded, warnings=warnings)
+
     files: dict[str, str] = {}
     omitted: list[str] = []
     if source.exists() or not draft.code:  # the directory for a template's code may not exist yet
-        files, omitted = collect_files(source, include, out)
+        files, omitted = collect_files(source, include, out, excluded)
 
     for path, text in draft.code.items():
         name = path.relative_to(source).as_posix()
@@ -59,7 +69,27 @@ def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]
     return with_bundle(draft, files, source, omitted)
 
 
-def inherit_bundle(draft: Draft, out: Path, study_file: Path) -> Draft:
+def relative_names(paths: Collection[Path], directory: Path) -> list[str]:
+    """Return the relative paths of those of ``paths`` that exist inside a directory, also as a link or its target."""
+    root = directory.resolve()
+    names = set()
+    for path in paths:
+        link = path.parent.resolve() / path.name
+        for spelling in (link, path.resolve()):
+            if root in spelling.parents and spelling.name != ".." and os.path.lexists(spelling):
+                names.add(spelling.relative_to(root).as_posix())
+    return sorted(names)
+
+
+def find_source(study_file: Path) -> Path | None:
+    """Return the directory from which a study file's bundle was copied; None if there is none."""
+    folder = find_bundle_folder(load_study(study_file), study_file.parent)
+    if folder is None or not (folder / SOURCE_LINK).is_dir():
+        return None
+    return (folder / SOURCE_LINK).resolve()
+
+
+def inherit_bundle(draft: Draft, out: Path, study_file: Path, private: Collection[Path]) -> Draft:
     """Give the copy of a study a bundle of the current files in the original's source directory.
 
     A Flower app keeps its recorded code, and so does a study whose source directory is gone.
@@ -76,8 +106,24 @@ def inherit_bundle(draft: Draft, out: Path, study_file: Path) -> Draft:
     if task_type(study.task).has_server_app:
         return with_bundle(draft, files, source, omitted=[])
 
-    include = [glob.escape(name) for name in files if (source / name).exists()]
-    return bundle_draft(draft, out, source, include)
+    private = [*private, *_read_excluded(folder, source)]
+    excluded = relative_names(private, source)
+    include = []
+    for name in files:
+        is_excluded = any(Path(name).is_relative_to(other) for other in excluded)
+        if (source / name).exists() and not is_excluded:
+            include.append(glob.escape(name))
+    return bundle_draft(draft, out, source, include, private)
+
+
+def _read_excluded(folder: Path, source: Path) -> list[Path]:
+    """Return the paths of ``source`` that were excluded from its copy in ``folder``."""
+    file = folder / EXCLUDED_FILE
+    if not file.exists():
+        return []
+    with state_errors("read", file):
+        names = os.fsdecode(file.read_bytes()).splitlines()
+    return [source / name for name in names]
 
 
 def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omitted: list[str]) -> Draft:
@@ -115,7 +161,9 @@ def _pin(text: str, bundle: Bundle) -> str:
     raise OperatorError("the study file's layout can't be edited; give it a [task] section")
 
 
-def write_copy(bundle: Bundle, source: Path | None, out: Path, *, replaces: bool) -> Path:
+def write_copy(
+    bundle: Bundle, source: Path | None, out: Path, *, replaces: bool, excluded: Collection[str] = ()
+) -> Path:
     """Write a copy of the bundle beside the study file ``out``, and return its directory. Raises OperatorError."""
     folder = out.with_suffix(SUFFIX)
     with state_errors("write", folder):
@@ -133,6 +181,8 @@ def write_copy(bundle: Bundle, source: Path | None, out: Path, *, replaces: bool
         if source is not None and SOURCE_LINK not in bundle.files:
             relative_source = os.path.relpath(source.resolve(), folder.resolve())
             (folder / SOURCE_LINK).symlink_to(relative_source)
+        if excluded and EXCLUDED_FILE not in bundle.files:
+            (folder / EXCLUDED_FILE).write_bytes(os.fsencode("\n".join(excluded)))
     return short_path(folder)
 
 
@@ -152,5 +202,5 @@ def _belongs_to_copy(path: Path, folder: Path, copied: Collection[str]) -> bool:
         has_copied_file = any(file.startswith(f"{name}/") for file in copied)
         return has_copied_file or path.name == "__pycache__"
 
-    is_generated = name == LISTING_FILE or path.match("__pycache__/*.pyc")
+    is_generated = name in (LISTING_FILE, EXCLUDED_FILE) or path.match("__pycache__/*.pyc")
     return name in copied or is_generated

@@ -15,7 +15,7 @@ from appliance.common.ids import Digest, compute_digest
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.drafting.draft import Draft, short_path
-from appliance.drafting.study_text import Target, comment, pair, render, render_script_arguments
+from appliance.drafting.study_text import Target, comment, pair, render, render_script, render_script_arguments
 from appliance.protocol.settings import SCRIPT_TASK, TaskSettings, Training
 from appliance.protocol.study import TRIAL_GRACE_S
 from appliance.study_setup.study_file import load_study, parse_study
@@ -48,11 +48,14 @@ def draft_from_template(
         options = _render_options(template, classes)
     task += f"\n[task.options]\n{options}"
 
-    training = _LORA_TRAINING if template == "lora" else _TRAINING
     report = [("code", f"{short_path(file)}: it trains on generated data until you replace read_data")]
     if template == "lora":
         report.append(("", "Its base model is untrained, unless --weights DIR pins a pretrained one."))
-    text = render(name, task, training, watch="loss", target=target)
+    if template == "script":
+        text = render_script(name, task, target)
+    else:
+        training = _LORA_TRAINING if template == "lora" else _TRAINING
+        text = render(name, task, training, watch="loss", target=target)
     return Draft(text=text, report=report, code={file: source})
 
 
@@ -101,8 +104,11 @@ def _render_options(template: str, classes: Sequence[str]) -> str:
 
 def draft_from_task(name: str, task: str, code_dir: Path | None, target: Target) -> Draft:
     """Draft a study of a task that exists. Raises OperatorError."""
-    digest = None if task == SCRIPT_TASK else code_digest(task, code_dir)
     task_keys = pair("name", task)
+    if task == SCRIPT_TASK:
+        return Draft(text=render_script(name, task_keys, target), report=[("task", task)])
+
+    digest = code_digest(task, code_dir)
     description = task
     if digest:
         task_keys += _render_pin(name, digest)

@@ -71,7 +71,11 @@ def choose_sites(
 
 
 def _may_use_seed(study: Study) -> bool:
-    rules = task_type(study.task).key_rules()["training.seed"]
+    task = task_type(study.task)
+    if task.runs_program and not study.training.seed:  # a program seeds itself, unless its author has set this key
+        return False
+
+    rules = task.key_rules()["training.seed"]
     return not any(rule.is_warning and rule.holds(study) for rule in rules)
 
 

@@ -67,7 +67,7 @@ def render_script_arguments(target: Target) -> str:
     """Return the key ``arguments`` of a bundle's script; empty if a member's trainer might ignore it."""
     if target.protocol < SCRIPT_ARGUMENTS_VERSION:
         return ""
-    return pair("arguments", [], 'its command line, such as ["--epochs", "3"]')
+    return pair("arguments", [], 'its command line, such as ["--lr", "0.1"]')
 
 
 def pair(key: str, value: Value, note: str = "", *, is_active: bool = True) -> str:
@@ -120,6 +120,20 @@ def render(
     if has_trees:
         text += comment("Members see noisy sums of histograms. This is not differential privacy.")
     return text + render_privacy(target, has_norms=not has_trees, is_binary=is_binary)
+
+
+def render_script(name: str, task: str, target: Target) -> str:
+    """Like ``render``, for a script. Its hyperparameters are in its code and its arguments."""
+    parts = [
+        render_head(name, target),
+        task,
+        "\n[training]\n",
+        pair("epochs", 1, "local epochs in each round"),
+        _render_rounds("loss", target, has_trees=False),
+        "\n[privacy]\n",
+        render_privacy(target, has_norms=True),
+    ]
+    return "".join(parts)
 
 
 def render_private(name: str, task: str, training: Training | None, epsilon: float, target: Target) -> str:

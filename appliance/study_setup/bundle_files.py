@@ -3,6 +3,7 @@
 import contextlib
 import fnmatch
 import os
+import re
 import shlex
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -18,41 +19,64 @@ SUFFIX = ".bundle"
 """Ends the name of the directory, beside a study file, with the copy of its code."""
 SOURCE_LINK = ".source"
 """The symbolic link, inside the copy of a study's code, to the source directory."""
+EXCLUDED_FILE = ".excluded"
+"""The file, inside the copy of a study's code, with the paths that a later copy must leave out too."""
 CODE_SUFFIXES = (".py", ".toml", ".yaml", ".yml")
 """Other files, such as .csv, .json and .txt, are often data."""
-_FOREIGN_DIRECTORY_MARKERS = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml")
-"""The entries that mark a directory as another bundle, a Python environment or a node's directory."""
+_FOREIGN_DIRECTORY_MARKERS = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml", "ca.key", "ca/ca.key")
+"""The entries that mark a directory as another bundle, a Python environment, a node, a CA or a cluster."""
+_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s+[A-Za-z0-9+/]{40}")
 
 
-def collect_files(folder: Path, include: Collection[str], skip: Path) -> tuple[dict[str, str], list[str]]:
+def collect_files(
+    folder: Path, include: Collection[str], skip: Path, excluded: Collection[str] = ()
+) -> tuple[dict[str, str], list[str]]:
     """Return the text of each file to bundle by its relative path, and the omitted paths. Raises OperatorError.
 
     Args:
         include: patterns for the relative paths of further files.
         skip: the study file, which can't be in the bundle that it pins.
+        excluded: the relative paths of files and directories that are never read, whatever ``include`` says.
     """
     files: dict[str, str] = {}
     omitted: list[str] = []
     size = 0
-    for name in _walk(folder, prefix="", include=include, omitted=omitted):
-        is_selected = _is_code(name) or any(fnmatch.fnmatchcase(name, pattern) for pattern in include)
-        if not is_selected:
+    for name in _walk(folder, prefix="", include=include, excluded=excluded, omitted=omitted):
+        is_included = any(fnmatch.fnmatchcase(name, pattern) for pattern in include)
+        if not is_included and not _is_code(name):
             omitted.append(name)
             continue
 
         path = folder / name
         if path.resolve() == skip.resolve():
             continue
+        if not is_included and _is_study_file(path):
+            omitted.append(name)
+            continue
 
         files[name] = _read_text(path)
+        if _PRIVATE_KEY.search(files[name]):
+            raise OperatorError(f"{path} has a private key, which all members would get; keep it out of the bundle")
         size += len(files[name])
         if size > MAX_BYTES:
             raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB; see --weights")
 
     for pattern in include:
         if not any(fnmatch.fnmatchcase(name, pattern) for name in files):
-            raise OperatorError(f"--include {pattern}: matches no file; give a path relative to {folder}")
+            raise OperatorError(f"--include {pattern}: {_explain_no_match(pattern, folder, excluded)}")
     return files, omitted
+
+
+def _explain_no_match(pattern: str, folder: Path, excluded: Collection[str]) -> str:
+    for name in excluded:
+        if Path(pattern).is_relative_to(name):
+            return f"{name} is a site's data, or is excluded; move the file that the code needs out of it"
+    return f"matches no file; give a path relative to {folder}"
+
+
+def _is_study_file(path: Path) -> bool:
+    """Return whether a file is a study with a copy of its code beside it."""
+    return path.suffix == ".toml" and os.path.exists(path.with_suffix(SUFFIX) / LISTING_FILE)
 
 
 def _is_code(name: str) -> bool:
@@ -63,13 +87,18 @@ def _is_code(name: str) -> bool:
     return name.endswith(CODE_SUFFIXES)
 
 
-def _walk(root: Path, prefix: str, include: Collection[str], omitted: list[str]) -> Iterator[str]:
+def _walk(
+    root: Path, prefix: str, include: Collection[str], excluded: Collection[str], omitted: list[str]
+) -> Iterator[str]:
     """Yield the files below ``root / prefix``, relative to ``root``. Append the skipped directories to ``omitted``."""
     with state_errors("read", root / prefix):
         paths = sorted((root / prefix).iterdir())
 
     for path in paths:
         name = prefix + path.name
+        if name in excluded:
+            continue
+
         is_included = any(pattern.startswith(f"{name}/") for pattern in include)
         is_foreign = path.name.startswith(".") or any(
             os.path.lexists(path / marker) for marker in _FOREIGN_DIRECTORY_MARKERS
@@ -82,7 +111,7 @@ def _walk(root: Path, prefix: str, include: Collection[str], omitted: list[str])
         elif is_foreign and not is_included:
             omitted.append(f"{name}/")
         elif path.name != "__pycache__":
-            yield from _walk(root, f"{name}/", include, omitted)
+            yield from _walk(root, f"{name}/", include, excluded, omitted)
 
 
 def _read_text(path: Path) -> str:

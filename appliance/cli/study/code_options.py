@@ -1,6 +1,6 @@
 """The options of ``study new`` for a study that carries its code."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,9 +10,10 @@ import click
 from appliance.cli.shared.bundles import parse_flower_config, python_option
 from appliance.cli.shared.job_terminal import CommandTerminal
 from appliance.cli.shared.options import FILE, digest_option
+from appliance.cli.study.data_lookup import site_data_paths
 from appliance.common.errors import OperatorError
 from appliance.drafting.draft import Draft
-from appliance.drafting.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
+from appliance.drafting.from_bundle import bundle_draft, draft_from_entry, find_source, inherit_bundle, relative_names
 from appliance.drafting.from_code import draft_from_task, draft_from_template
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_weights, with_base_model, with_weights
@@ -25,7 +26,8 @@ _OPTIONS = (
         "--bundle",
         metavar="DIR",
         type=FILE,
-        help="Send the code in DIR to the sites. --task may then name a script in DIR.",
+        help="Send the code in DIR to the sites. --task may then name a script in DIR.  [default: the directory of "
+        "SCRIPT]",
     ),
     click.option("--flower", metavar="DIR", type=FILE, help="Run the Flower app in DIR, and send it to the sites."),
     click.option(
@@ -56,16 +58,17 @@ def code_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @dataclass(frozen=True, slots=True)
 class CodeOptions:
-    """The values of ``code_options``, and of ``--weights``. Methods raise OperatorError."""
+    """The values of ``code_options``, and of ``--weights`` and ``--exclude``. Methods raise OperatorError."""
 
     bundle: Path | None
-    flower: Path | None
-    include: tuple[str, ...]
-    run_config: tuple[str, ...]
-    accept: tuple[str, ...]
-    python: Path | None
-    digest: str
-    weights: tuple[Path, ...]
+    flower: Path | None = None
+    include: tuple[str, ...] = ()
+    exclude: tuple[Path, ...] = ()
+    run_config: tuple[str, ...] = ()
+    accept: tuple[str, ...] = ()
+    python: Path | None = None
+    digest: str = ""
+    weights: tuple[Path, ...] = ()
 
     @classmethod
     def parse(cls, values: Mapping[str, Any], *, has_code: bool) -> "CodeOptions":
@@ -74,10 +77,12 @@ class CodeOptions:
         Args:
             has_code: whether the command's other options name any code.
         """
+        excluded_paths = values["excluded"] if values["label"] is None else ()  # with --label, these are columns
         code = cls(
             bundle=values["bundle"],
             flower=values["flower"],
             include=values["include"],
+            exclude=tuple(map(Path, excluded_paths)),
             run_config=values["run_config"],
             accept=values["accept"],
             python=values["python"],
@@ -90,7 +95,7 @@ class CodeOptions:
             raise click.UsageError("--run-config, --accept, --python and --digest need --flower")
         sends_code = code.bundle is not None or code.flower is not None
         if code.include and not sends_code:
-            raise click.UsageError("--include needs --bundle or --flower")
+            raise click.UsageError("--include needs a script, --bundle or --flower")
         if code.bundle and not has_code:
             raise click.UsageError("--bundle needs --task MODULE:FACTORY, --task SCRIPT.py, --template or --from")
         return code
@@ -138,12 +143,32 @@ class CodeOptions:
             return Path()
         return code_dir
 
-    def attach_bundle(self, draft: Draft, out: Path, source: Path | None) -> Draft:
-        """Give a draft the bundle of ``--bundle``, or else the bundle of the study file ``source``, if any."""
+    def attach_bundle(
+        self, draft: Draft, out: Path, source: Path | None, site: LocalSite, data: Sequence[Path] = ()
+    ) -> Draft:
+        """Give a draft the bundle of ``--bundle``, or else the bundle of the study file ``source``, if any.
+
+        The bundle has none of the data that ``site_data_paths`` finds, and none of ``data``.
+        """
+        directory = self.bundle
+        if directory is None and source is not None:
+            directory = find_source(source)
+
+        for path in self.exclude:
+            if directory is None or not relative_names([path], directory):
+                raise OperatorError(f"--exclude {path}: there is no such file or directory among the study's code")
+        private = [*self.exclude, *data]
+        if directory is not None:
+            private += site_data_paths(site, directory)
+
         if self.bundle is not None:
-            return bundle_draft(draft, out, self.bundle, self.include)
-        if source is not None:
-            return inherit_bundle(draft, out, source)
+            return bundle_draft(draft, out, self.bundle, self.include, private)
+        if source is None:
+            return draft
+
+        draft = inherit_bundle(draft, out, source, private)
+        if self.exclude and not draft.excluded:
+            raise OperatorError("--from keeps a Flower app's recorded code; remove --exclude")
         return draft
 
     def attach_weights(self, draft: Draft, out: Path, code_dir: Path | None) -> Draft:

@@ -12,6 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
 from appliance.config.local_sites import read_local_sites
+from appliance.consent.privacy_limit import data_paths
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import Data
 
@@ -146,14 +147,37 @@ def other_data(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[D
     return [data for data in by_path.values() if data is not own]
 
 
-def find_dataset(config: Config | None, study: str, given: str | None, task: str | None) -> str:
-    """Return the name of the dataset for the study of a task, a template or an app."""
+def site_data_paths(site: LocalSite, code_dir: Path) -> list[Path]:
+    """Return the data of this site, of the nodes that ``init`` created with it, and of the nodes in ``code_dir``."""
+    configs = []
+    files = [*code_dir.glob("node.toml"), *code_dir.glob("*/node.toml"), *code_dir.glob("*/*/node.toml")]
+    if site.config is not None:
+        configs.append(site.config)
+        files += read_local_sites(site.file)
+
+    for file in dict.fromkeys(file.resolve() for file in files):
+        try:
+            configs.append(load(file))
+        except OperatorError as error:
+            click.echo(format_warning(f"check that the bundle has no data of this node: {error}"), err=True)
+
+    paths = []
+    for config in configs:
+        for data in config.data.values():
+            paths += data_paths(data)
+    return paths
+
+
+def find_dataset(
+    config: Config | None, study: str, given: str | None, task: str | None, *, default: str = "digits"
+) -> str:
+    """Return the name of the dataset for the study of a task, a template or an app; ``default`` if there is none."""
     datasets = config.data if config else {}
     if task in {"ann", "cnn"}:
-        datasets = {name: data for name, data in datasets.items() if data.source in {"digits", "mnist"}}
+        datasets = {name: data for name, data in datasets.items() if data.default_name in {"digits", "mnist"}}
 
     if given is None:
-        return _choose_dataset(datasets, study) if datasets else "digits"
+        return _choose_dataset(datasets, study) if datasets else default
     if datasets and given not in datasets:
         names = ", ".join(sorted(datasets))
         raise OperatorError(f"--data must name a dataset of this site that suits the task: {names}")

@@ -9,9 +9,10 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from appliance.cli.shared.help_layout import Command, Section
+from appliance.cli.shared.help_layout import Section
 from appliance.cli.shared.label_options import label_options
 from appliance.cli.shared.options import FILE, config_option
+from appliance.cli.shared.script_command import ScriptCommand
 from appliance.cli.study import data_lookup
 from appliance.cli.study.code_options import code_options
 from appliance.cli.study.new_drafter import Drafter
@@ -26,6 +27,8 @@ from appliance.jobs.local_site import LocalSite
 from appliance.readiness.start import StartCheck
 
 _EXAMPLES = {
+    "Send your own training script to the sites": "p2pfl-node study new first train.py --rounds 10 -- --lr 0.1",
+    "Run that script again, with other arguments": "p2pfl-node study new faster --from first.toml -- --lr 0.3",
     "Predict a column of a table, with all sites": (
         "p2pfl-node study new risk --label death --model trees --all-sites"
     ),
@@ -36,7 +39,6 @@ _EXAMPLES = {
     "Classify images, which are in one subdirectory for each class": (
         "p2pfl-node study new lesions --data images:photos"
     ),
-    "Send your own training script to the sites": "p2pfl-node study new letters --bundle src --task train.py",
     "Run a Flower app": "p2pfl-node study new digits --flower app",
     "Validate a finished study's model on another dataset": (
         "p2pfl-node study new risk-external --evaluate risk --data registry"
@@ -97,10 +99,10 @@ _SECTIONS = [
     ),
     Section(
         title="Templates and your own code",
-        names=["--template", "--task", "--bundle", "--include", "--weights"],
-        text="With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, and "
-        "NAME.bundle gets a copy of them. The files of --weights are not sent: this site's studies.code "
-        "gets a copy, and NAME.files has them for the other sites.",
+        names=["--template", "--task", "--bundle", "--include", "--weights", "--rounds"],
+        text="With SCRIPT, --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, and "
+        "NAME.bundle gets a copy of them. --exclude PATH leaves some out. The files of --weights are not sent: "
+        "this site's studies.code gets a copy, and NAME.files has them for the other sites.",
     ),
     Section(
         title="A Flower app",
@@ -117,7 +119,7 @@ _SECTIONS = [
 
 
 @click.command(
-    cls=Command,
+    cls=ScriptCommand,
     name="new",
     short_help="Write a study file from a table, images, code or an app.",
     examples=_EXAMPLES,
@@ -125,6 +127,7 @@ _SECTIONS = [
 )
 @config_option
 @click.argument("name")
+@click.argument("words", metavar="[SCRIPT] [-- ARGUMENTS]", nargs=-1)
 @click.option("--label", metavar="COLUMN", help="The column to predict. In statistics, the outcome or the event.")
 @click.option(
     "--model",
@@ -167,9 +170,9 @@ _SECTIONS = [
 @click.option(
     "--exclude",
     "excluded",
-    metavar="COLUMN",
+    metavar="COLUMN|PATH",
     multiple=True,
-    help="Don't use this column as a feature. Repeat for several.",
+    help="Don't use this column as a feature, or don't bundle this file or directory. Repeat for several.",
 )
 @click.option(
     "--group",
@@ -234,6 +237,7 @@ _SECTIONS = [
     help="Evaluate a finished study's best model on every row that is known not to have trained it.",
 )
 @code_options
+@click.option("--rounds", type=click.IntRange(min=1), help="The number of rounds, without early stopping.")
 @click.option(
     "--data",
     "datasets",
@@ -306,8 +310,11 @@ _SECTIONS = [
 def new(*, file: Path, name: str, **values: Any) -> None:
     """Write the study file NAME.toml. This command sends nothing to the other sites.
 
-    Choose the kind of study with one of --label, --template, --task, --flower, --from and --evaluate. A dataset of
-    images needs none of them.
+    Choose the kind of study with one of SCRIPT, --label, --template, --task, --flower, --from and --evaluate. A
+    dataset of images needs none of them.
+
+    SCRIPT is a training script, which each site's trainer starts with the ARGUMENTS. With --from, they replace all
+    arguments of the original.
 
     The study suits the cluster in the node's configuration. Without a configuration, it suits a new cluster of at
     least three sites.

@@ -16,11 +16,12 @@ from appliance.drafting.draft import Draft
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import draft_from_study
 from appliance.drafting.from_result import draft_evaluation
+from appliance.drafting.script_choices import choose_arguments, choose_rounds
 from appliance.drafting.site_choice import choose_sites
 from appliance.drafting.study_text import Target
 from appliance.drafting.threshold_choice import choose_threshold
 from appliance.jobs.local_site import LocalSite
-from appliance.protocol.settings import MIN_UPDATES, Data
+from appliance.protocol.settings import DIRECTORY_DATASET, MIN_UPDATES, Data
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.readiness.start import StartCheck
 
@@ -71,9 +72,11 @@ class Drafter:
         else:
             draft = self._from_code()
 
-        draft = options.code.attach_bundle(draft, self.out, options.source)
+        draft = options.code.attach_bundle(draft, self.out, options.source, self.site)
         if self.images is None:  # a classifier's draft has pinned its own weights
             draft = options.code.attach_weights(draft, self.out, self._code_dir)
+        draft = choose_arguments(draft, options.arguments, self.out, self._protocol)
+        draft = choose_rounds(draft, options.rounds, self.out)
         draft = choose_sites(
             draft, options.sites, self.out, validation_only=options.validation_only, is_copy=options.source is not None
         )
@@ -201,7 +204,8 @@ class Drafter:
     def _from_code(self) -> Draft:
         """Return the draft for a Flower app, a training template or an existing task."""
         options = self.options
-        dataset = data_lookup.find_dataset(self.site.config, self.name, options.own_data, options.task)
+        default = DIRECTORY_DATASET if options.has_script else "digits"
+        dataset = data_lookup.find_dataset(self.site.config, self.name, options.own_data, options.task, default=default)
         target = self._target(dataset)
         return options.code.draft(
             self.out, self.site, target, template=options.template, task=str(options.task), classes=options.classes

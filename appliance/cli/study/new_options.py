@@ -11,6 +11,7 @@ import click
 
 from appliance.cli.shared.label_options import LabelOptions
 from appliance.cli.shared.options import is_given
+from appliance.cli.shared.script_command import locate_script, split_words
 from appliance.cli.study.code_options import CodeOptions
 from appliance.protocol.settings import IMAGE_TASK
 
@@ -58,6 +59,8 @@ class NewOptions:
     Attributes:
         source: the study file that --from names.
         evaluated: the finished study that --evaluate names.
+        has_script: whether the command names a script after the study's name.
+        arguments: the words after ``--``; None without that separator.
         datasets: the values of --data: first this site's data, and then other sites' data.
         for_statistics, for_images: the values of ``_STATISTICS_OPTIONS`` and ``_IMAGE_OPTIONS``, by name.
         for_features, for_split: the values of ``_FEATURE_OPTIONS`` and ``_SPLIT_OPTIONS``, by name.
@@ -71,6 +74,9 @@ class NewOptions:
     bounds: tuple[float, float] | None
     template: str | None
     task: str | None
+    has_script: bool
+    arguments: Sequence[str] | None
+    rounds: int | None
     source: Path | None
     evaluated: str | None
     datasets: tuple[str, ...]
@@ -94,7 +100,11 @@ class NewOptions:
 
     @classmethod
     def parse(cls, values: Mapping[str, Any]) -> "NewOptions":
-        """Group the values that Click passes to the command. Raises UsageError."""
+        """Group the values that Click passes to the command. Raises UsageError or OperatorError."""
+        scripts, arguments = split_words(values["words"], max_own=1)
+        if scripts:
+            values = _with_script(values, Path(scripts[0]))
+
         has_code_template = values["template"] not in (None, "statistics")
         has_code = any((values["source"], values["task"], has_code_template))
         distinct_sites = tuple(dict.fromkeys(values["sites"]))
@@ -109,6 +119,9 @@ class NewOptions:
             bounds=values["bounds"],
             template=values["template"],
             task=values["task"],
+            has_script=bool(scripts),
+            arguments=arguments,
+            rounds=values["rounds"],
             source=values["source"],
             evaluated=values["evaluated"],
             datasets=values["datasets"],
@@ -155,6 +168,14 @@ class NewOptions:
         if self.source or self.code.flower or self.from_descriptions or self.evaluated is not None:
             return False
         return (self.template, self.task) in _FOR_IMAGES
+
+
+def _with_script(values: Mapping[str, Any], script: Path) -> Mapping[str, Any]:
+    """Return the command's values with the --bundle and the --task that a script stands for."""
+    directory, name = locate_script(script, values["bundle"])
+    if _is_any_given(("task", "template", "source", "flower", "label", "evaluated")):
+        raise click.UsageError("a script takes no --task, --template, --from, --flower, --label or --evaluate")
+    return {**values, "bundle": directory, "task": name}
 
 
 def _is_any_given(options: Sequence[str]) -> bool:
@@ -220,8 +241,10 @@ def _validate_column_options(options: NewOptions, *, has_images: bool) -> None:
     if options.is_tabular_model:
         return
 
-    if _is_any_given(("features", "excluded")):
-        raise click.UsageError("--feature and --exclude need --label, and no --template")
+    if is_given("features"):
+        raise click.UsageError("--feature needs --label, and no --template")
+    if is_given("excluded") and not (options.code.bundle or options.source):
+        raise click.UsageError("--exclude needs --label and no --template, or else a script, --bundle or --from")
     if options.template == "statistics":
         return
 
@@ -300,7 +323,7 @@ def _require_one_source(options: NewOptions) -> None:
     given = [value for value in alternatives if value is not None]
     if len(given) != 1:
         raise click.UsageError(
-            "give one of --label COLUMN (for a table), --template, --task, --from, --evaluate and --flower"
+            "give one of SCRIPT.py, --label COLUMN (for a table), --template, --task, --from, --evaluate and --flower"
         )
 
 

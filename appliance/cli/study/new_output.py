@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 import click
@@ -34,6 +34,7 @@ from appliance.task_types.registry import task_type
 
 _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12
+_MAX_SHOWN_IN_DIRECTORY = 3
 
 
 def review_and_write(
@@ -74,7 +75,7 @@ def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool)
         if is_interactive and not click.confirm("Put these files into the study?", err=True):
             raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
         replaces = is_given("force") or out.exists()
-        directory = write_copy(draft.bundle, draft.source, out, replaces=replaces)
+        directory = write_copy(draft.bundle, draft.source, out, replaces=replaces, excluded=draft.excluded)
         click.echo(f"Copied the bundle to {directory}, which study start sends.")
 
     files = {**draft.code, out: draft.text}
@@ -154,7 +155,7 @@ def _describe_assumptions(study: Study) -> str:
     return text
 
 
-def _report_privacy(study: Study) -> Iterator[tuple[str, str]]:
+def report_privacy(study: Study) -> Iterator[tuple[str, str]]:
     """Yield a line of the summary for each protection that is weaker than usual."""
     privacy = study.privacy
     if privacy.exchange != "sum":
@@ -183,9 +184,26 @@ def _has_content(path: Path, text: str) -> bool:
     return is_readable and path.read_bytes() == text.encode()
 
 
-def _wrap(heading: str, text: str) -> str:
+def format_summary_line(heading: str, text: str) -> str:
     prefix = f"{escape_unprintable(heading):11} "
     return wrap(escape_unprintable(text), prefix, indent=12)
+
+
+def _group_omitted(omitted: list[str], bundled: Collection[str]) -> list[str]:
+    """Return the top directory's files first, and one entry for a directory with many files of which none is sent."""
+    by_directory: dict[str, list[str]] = {}
+    for entry in omitted:
+        directory, slash, _ = entry.partition("/")
+        by_directory.setdefault(directory + slash, []).append(entry)
+
+    grouped = []
+    for directory, entries in by_directory.items():
+        has_bundled_file = any(name.startswith(directory) for name in bundled)
+        if has_bundled_file or len(entries) <= _MAX_SHOWN_IN_DIRECTORY:
+            grouped += entries
+        else:
+            grouped.append(directory)
+    return sorted(grouped, key=lambda entry: "/" in entry)
 
 
 def _describe_omitted(omitted: list[str]) -> str:
@@ -196,19 +214,27 @@ def _describe_omitted(omitted: list[str]) -> str:
     return f"{shown}; to send a text file, add --include PATH; to pin pretrained weights, add --weights PATH"
 
 
-def _print_summary(draft: Draft, study: Study, out: Path, cluster: StartCheck | None) -> None:
-    lines = [*draft.report]
+def report_left_out(draft: Draft, study: Study) -> Iterator[tuple[str, str]]:
+    """Yield the summary's lines on what a bundle lacks of its source directory."""
+    if draft.excluded:
+        yield "excluded", f"{', '.join(draft.excluded)} (sites' data, or --exclude)"
+
+    bundled = () if draft.bundle is None else draft.bundle.paths
     if omitted := find_omitted(draft.omitted, study.task.files):
-        lines.append(("omitted", _describe_omitted(omitted)))
+        yield "omitted", _describe_omitted(_group_omitted(omitted, bundled))
+
+
+def _print_summary(draft: Draft, study: Study, out: Path, cluster: StartCheck | None) -> None:
+    lines = [*draft.report, *report_left_out(draft, study)]
     if cluster is None:
         lines.append(("assumes", _describe_assumptions(study)))
     if is_given("label"):
         lines += report_other_split(study, out)
     lines += report_sites(study, cluster)
-    lines += _report_privacy(study)
+    lines += report_privacy(study)
 
     for heading, text in lines:
-        click.echo(_wrap(heading, text))
+        click.echo(format_summary_line(heading, text))
 
 
 def _describe_copied_values(study: Study, *, has_images: bool, has_other_data: bool) -> tuple[str, str]:
@@ -227,7 +253,7 @@ def _print_copied_values(copied: Mapping[str, list[str]], origin: str, *, is_int
     if not copied:
         return
 
-    click.echo(_wrap("values", f"copied from {origin}; all members will see them:"), err=is_interactive)
+    click.echo(format_summary_line("values", f"copied from {origin}; all members will see them:"), err=is_interactive)
     for column, values in copied.items():
         shown = ", ".join(values[:_MAX_SHOWN_VALUES])
         more = len(values) - _MAX_SHOWN_VALUES

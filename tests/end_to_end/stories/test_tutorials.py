@@ -196,7 +196,7 @@ def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -
     export P2PFL_CONFIG=c/node0/node.toml
     p2pfl-node study new own --template script
     p2pfl-node check own.toml
-    sed -i 's/^last = 30/last = 2/' own.toml
+    sed -i 's/^last = 30/last = 4/' own.toml
     echo '# edited' >>own_train.py
     p2pfl-node study new edited --from own.toml
     p2pfl-node run --all c --no-trainer 2>c/log &

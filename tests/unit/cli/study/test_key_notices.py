@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -132,6 +133,16 @@ def test_new_study_gives_no_warning(options):
     run(f"study new s {options} --site a --site b --site c --yes")
 
     assert warned_keys(load_study(Path("s.toml"))) == []
+
+
+@pytest.mark.parametrize("options", ["train.py", "--bundle . --task train.py", "--template script", "--task script"])
+def test_new_study_of_a_script_has_no_hyperparameter_and_no_note(options):
+    Path("train.py").touch()
+
+    run(f"study new s {options} --site a --site b --site c --yes")
+
+    assert tomllib.loads(Path("s.toml").read_text())["training"] == {"epochs": 1}
+    assert find_key_notices(load_study(Path("s.toml"))) == []
 
 
 @pytest.mark.parametrize("delta", [1e-3, 1e-30])

@@ -1,0 +1,62 @@
+"""The command line of a command that takes a training script, and the script's own arguments after ``--``."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from appliance.cli.shared.help_layout import Command
+from appliance.common.errors import OperatorError
+
+_WORDS_AFTER_SEPARATOR = "p2pfl.words_after_separator"
+
+
+class ScriptCommand(Command):
+    """A command whose last argument is variadic. It records where ``--`` was, which Click discards."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if "--" in args:
+            ctx.meta[_WORDS_AFTER_SEPARATOR] = len(args) - args.index("--") - 1
+        has_script = any(word.endswith(".py") for word in args)
+
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if not has_script:
+                raise
+            message = f"{error.format_message()} Put the script's own arguments after --."
+            raise click.UsageError(message, ctx) from None
+
+
+def split_words(words: Sequence[str], *, max_own: int) -> tuple[Sequence[str], Sequence[str] | None]:
+    """Return a variadic argument's words before ``--``, and after it or None. Raises UsageError.
+
+    Args:
+        max_own: the number of words that may precede ``--``.
+    """
+    own = words
+    arguments = None
+    count = click.get_current_context().meta.get(_WORDS_AFTER_SEPARATOR)
+    if count is not None:
+        start = max(0, len(words) - count)
+        own = words[:start]
+        arguments = words[start:]
+
+    if len(own) > max_own:
+        raise click.UsageError(f"unexpected argument {own[max_own]!r}; a script's own arguments follow --")
+    return own, arguments
+
+
+def locate_script(script: Path, bundle: Path | None) -> tuple[Path, str]:
+    """Return the directory to bundle, by default the script's, and the script's path in it. Raises OperatorError."""
+    if script.suffix != ".py":
+        raise click.UsageError(f"unexpected argument {str(script)!r}; a script's name ends in .py")
+    if not script.is_file():
+        raise OperatorError(f"{script}: the script does not exist")
+
+    directory = script.parent if bundle is None else bundle
+    name = os.path.relpath(script.parent.resolve() / script.name, directory.resolve())
+    if ".." in Path(name).parts:
+        raise OperatorError(f"--bundle: {script} is not in {directory}; name a directory that contains it")
+    return directory, name
