@@ -19,11 +19,17 @@ from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation.events import Events
 from appliance.node.status.formatting import select_metric
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
-from appliance.protocol.metrics import MetricSpec
+from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, without_internal_metrics
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import StrategyName
 from appliance.protocol.study import Study
 from appliance.readiness.run_warnings import OVERLAP_WARNING, describe_removed, unaccounted_warning
+from appliance.task_types.registry import task_type
+
+_METRICS_WIDTH = 66
+"""What the column of the rounds leaves of a line."""
+_VALUE_WIDTH = 9
+_COLUMN_GAP = 3
 
 
 def print_result(study: Study, result: SimulationResult, names: Sequence[str], plots: Path | None) -> None:
@@ -38,8 +44,13 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
     sites = len(result.names)
     noun = "site" if sites == 1 else "sites"
     rows = "the evaluated rows" if study.rounds.uses_unseen_rows else "all validation samples"
-    click.echo(f"{study.name} on {sites} {noun}: {_metric_name(metric)} on {rows}")
-    _print_curves(result.curves, metric)
+    if task_type(study.task).runs_program and len(result.curves) == 1:
+        click.echo(f"{study.name} on {sites} {noun}: the program's metrics, averaged over {rows}")
+        for metrics in _table_columns(first_curve, metric):
+            _print_curves({_metric_name(each): (first_curve, each) for each in metrics})
+    else:
+        click.echo(f"{study.name} on {sites} {noun}: {_metric_name(metric)} on {rows}")
+        _print_curves({strategy: (curve, metric) for strategy, curve in result.curves.items()})
 
     site_names = dict(zip(result.names, names, strict=True))
     for strategy, events in result.events.items():
@@ -123,9 +134,31 @@ def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[
         yield f"Paused {events.pause}"
 
 
-def _print_curves(curves: Mapping[StrategyName, Curve], metric: MetricSpec) -> None:
+def _table_columns(curve: Curve, monitored: MetricSpec) -> Iterator[list[MetricSpec]]:
+    """Yield all metrics of a curve, the monitored one first, in groups that fit into one table."""
+    names = [monitored.name, LOSS.name]
+    for metrics, _ in curve.values():
+        if metrics.has_accuracy:
+            names.append(ACCURACY.name)
+        names += without_internal_metrics(metrics.own)
+
+    columns: list[MetricSpec] = []
+    width = 0
+    for name in dict.fromkeys(names):
+        column_width = max(len(name), _VALUE_WIDTH) + _COLUMN_GAP
+        if columns and width + column_width > _METRICS_WIDTH:
+            yield columns
+            columns = []
+            width = 0
+        columns.append(MetricSpec(name=name, better=monitored.better))  # a table has no use for the direction
+        width += column_width
+    yield columns
+
+
+def _print_curves(curves: Mapping[str, tuple[Curve, MetricSpec]]) -> None:
+    """Print a table with a row for each round, and a column for each heading in ``curves``."""
     round_numbers: set[int] = set()
-    for curve in curves.values():
+    for curve, _ in curves.values():
         round_numbers.update(curve)
 
     headings = ("after round", *curves)
@@ -133,7 +166,7 @@ def _print_curves(curves: Mapping[StrategyName, Curve], metric: MetricSpec) -> N
     has_margins = False
     for round_number in sorted(round_numbers):
         cells = []
-        for curve in curves.values():
+        for curve, metric in curves.values():
             if round_number not in curve:
                 cells.append("")
                 continue

@@ -38,6 +38,11 @@ def sites_of_nodes(study: Study, nodes: Sequence[LocalSite]) -> SimulatedSites:
     return SimulatedSites(names=list(configs), configs=list(configs.values()), installed=installed)
 
 
+def plain_directories(sources: Sources) -> list[Path]:
+    """Return the values of --data that name no source."""
+    return [path for source, path in sources if path and source == Data().source]
+
+
 def sites_of_sources(
     sources: Sources,
     count: int,
@@ -57,9 +62,10 @@ def sites_of_sources(
         datasets.append(replace(dataset, **formats))
     datasets = labels.apply(datasets)
 
-    kinds = {source for source, _ in sources}
-    is_repeatable = kinds in ({"table"}, {"images"})
-    if len(sources) == 1:
+    kinds = {data.default_name for data in datasets}
+    is_repeatable = len(kinds) == 1 and datasets[0].path is not None
+    is_partition = len(datasets) == 1 and not datasets[0].is_plain_directory
+    if is_partition:
         if node_configs:
             count = len(node_configs)
         names = [f"site{number}" for number in range(count)]
@@ -71,14 +77,15 @@ def sites_of_sources(
         shards = datasets
     else:
         raise OperatorError(
-            "--data can be repeated only with tables or with images (one per site), and not together with --alpha"
+            "--data can be repeated only with one kind of data (DIR, mnist, table or images, one per site), and not "
+            "together with --alpha"
         )
 
     if node_configs and len(node_configs) != len(shards):
         raise OperatorError("give --node-config as often as --data, once for each site")
     for number, text in enumerate(node_configs):
         shards[number] = replace(shards[number], node_config=parse_flower_config("--node-config", [text]))
-    return SimulatedSites(names=names, shards=shards, is_partition=len(sources) == 1)
+    return SimulatedSites(names=names, shards=shards, is_partition=is_partition)
 
 
 def _file_names(files: Sequence[Path]) -> list[str]:

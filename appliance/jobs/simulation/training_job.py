@@ -85,7 +85,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             verify_site_code(study.task, self.sites.configs)
 
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache, contextlib.ExitStack() as stack:
-            setups = list(self._site_setups())
+            setups = list(site_setups(self.study, self.sites))
             if program is None and self.bundle is not None:
                 # A process imports the bundle once, so all sites need the same directory.
                 code_dir = stack.enter_context(code_folder(self.bundle, study.task, setups[0].code_dir))
@@ -136,28 +136,29 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             names=simulation.names, curves=curves, events=events, personalizing=simulation.personalizing, gains=gains
         )
 
-    def _site_setups(self) -> Iterator[SiteSetup]:
-        sites = self.sites
-        for number, data in enumerate(sites.shards):
-            yield SiteSetup(
-                name=f"site{number}",
-                alias=sites.names[number],
-                datasets={self.study.task.data: data},
-                machine=Machine(python=sites.python),
-                code_dir=sites.code_dir,
-            )
 
-        code_dir = sites.code_dir and sites.code_dir.absolute()  # a dataset's links change the working directory
-        for config in sites.configs:
-            python = sites.python or config.trainer.python or trainer_python(config)
-            python_path = Path(python) if python else None
-            datasets = config.data
-            if sites.python:
-                datasets = {name: replace(data, python=UNSET) for name, data in datasets.items()}
-            yield SiteSetup(
-                name=config.node,
-                datasets=datasets,
-                machine=replace(config.trainer, python=python_path),
-                code_dir=code_dir or config.studies.code,
-                trainer_dir=trainer_dir(config),
-            )
+def site_setups(study: Study, sites: SimulatedSites) -> Iterator[SiteSetup]:
+    """Yield what the trainer of each simulated site gets."""
+    for number, data in enumerate(sites.shards):
+        yield SiteSetup(
+            name=f"site{number}",
+            alias=sites.names[number],
+            datasets={study.task.data: data},
+            machine=Machine(python=sites.python),
+            code_dir=sites.code_dir,
+        )
+
+    code_dir = sites.code_dir and sites.code_dir.absolute()  # a dataset's links change the working directory
+    for config in sites.configs:
+        python = sites.python or config.trainer.python or trainer_python(config)
+        python_path = Path(python) if python else None
+        datasets = config.data
+        if sites.python:
+            datasets = {name: replace(data, python=UNSET) for name, data in datasets.items()}
+        yield SiteSetup(
+            name=config.node,
+            datasets=datasets,
+            machine=replace(config.trainer, python=python_path),
+            code_dir=code_dir or config.studies.code,
+            trainer_dir=trainer_dir(config),
+        )

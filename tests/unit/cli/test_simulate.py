@@ -129,7 +129,7 @@ def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: 
         ('name = "a"\n[task]\nname = "tabular"', [], "task.options: "),
         ('name = "a"\nprivacy.exchange = "sum"\ndelivery.compression = "int8"', ["--sites", "33"], "too narrow"),
         ('name = "A"', [], "name: "),
-        ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "--data can be repeated only with tables"),
+        ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "--data can be repeated only with one kind"),
         ('name = "a"\ninitial = "m"\n[rounds]\nlast = 0', [], "initial: "),
     ],
 )

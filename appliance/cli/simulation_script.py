@@ -1,0 +1,120 @@
+"""The part of ``p2pfl-node simulate`` that drafts a script's study in memory, as ``study new`` would write it."""
+
+import contextlib
+import os
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+
+from appliance.cli.shared.options import program_command
+from appliance.cli.shared.script_command import locate_script
+from appliance.cli.study.code_options import CodeOptions
+from appliance.cli.study.new_output import format_summary_line, report_left_out, report_privacy
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import format_warning
+from appliance.drafting.draft import Draft
+from appliance.drafting.from_bundle import draft_from_entry
+from appliance.drafting.script_choices import choose_arguments
+from appliance.drafting.study_text import Target
+from appliance.drafting.weights import find_omitted
+from appliance.jobs.local_site import LocalSite
+from appliance.protocol.study import Study
+from appliance.study_setup.bundle_files import CODE_SUFFIXES
+from appliance.study_setup.study_file import parse_valid_study
+from appliance.task_types.registry import task_type
+
+_MAX_NAME_LENGTH = 50
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptOptions:
+    """A script, the words after ``--``, and the options that select its files. Methods raise OperatorError."""
+
+    script: Path
+    arguments: Sequence[str]
+    bundle: Path | None
+    include: tuple[str, ...]
+    exclude: tuple[Path, ...]
+    weights: tuple[Path, ...]
+
+    @property
+    def study_file(self) -> Path:
+        """A file that does not exist yet, and is named after the script."""
+        stem = re.sub(r"[^a-z0-9]+", "-", self.script.stem.lower()).strip("-")
+        stem = stem[:_MAX_NAME_LENGTH] or "script"
+        file = Path(f"{stem}.toml")
+        number = 1
+        while os.path.lexists(file):
+            number += 1
+            file = Path(f"{stem}-{number}.toml")
+        return file
+
+    def draft(self, target: Target, site: LocalSite, data: Sequence[Path]) -> tuple[Draft, Study]:
+        """Draft the study of the present code, without the files of ``data``, and print what its bundle lacks."""
+        out = self.study_file
+        directory, name = locate_script(self.script, self.bundle)
+        code = CodeOptions(bundle=directory, include=self.include, exclude=self.exclude, weights=self.weights)
+
+        draft = draft_from_entry(out.stem, name, target)
+        draft = code.attach_bundle(draft, out, source=None, site=site, data=data)
+        draft = code.attach_weights(draft, out, directory)
+        draft = choose_arguments(draft, self.arguments, out, target.protocol)
+        study = parse_valid_study(draft.text, out)
+
+        for heading, text in (*report_left_out(draft, study), *report_privacy(study)):
+            click.echo(format_summary_line(heading, text), err=True)
+        for warning in draft.warnings:
+            click.echo(format_warning(escape_unprintable(warning)), err=True)
+        if draft.bundle is not None:
+            task_type(study.task).validate_bundle(draft.bundle)
+        return draft, study
+
+    def new_command(self, draft: Draft, rounds: int | None, config: Path | None) -> str:
+        """Return the ``study new`` command that writes the draft. ``rounds`` is None for the default."""
+        words = [self.study_file.stem, str(self.script)]
+        if self.bundle is not None:
+            words += ["--bundle", str(self.bundle)]
+        for pattern in self.include:
+            words += ["--include", pattern]
+        for name in draft.excluded:  # without a cluster, that command can't know the sites' data
+            path = (draft.source or Path()) / name
+            if self.include or _has_code_file(path):
+                words += ["--exclude", str(path)]
+        for path in self.weights:
+            words += ["--weights", str(path)]
+
+        if rounds is not None:
+            words += ["--rounds", str(rounds)]
+        if config is not None:
+            words += ["--config", str(config)]
+        if self.arguments:
+            words += ["--", *self.arguments]
+        return escape_unprintable(f"{program_command()} study new {shlex.join(words)}")
+
+
+@contextlib.contextmanager
+def naming_omitted_files(draft: Draft) -> Iterator[None]:
+    """Add the remedy to an OperatorError that quotes a file which the bundle omits."""
+    try:
+        yield
+    except OperatorError as error:
+        message = str(error)
+        for name in find_omitted(draft.omitted, draft.weights):
+            if f"{name}'" in message:
+                path = (draft.source or Path()) / name
+                remedy = f"The bundle lacks {name}: add --include {name} for text, or else --weights {path}"
+                error.args = (f"{message}. {remedy}",)
+                break
+        raise
+
+
+def _has_code_file(path: Path) -> bool:
+    """Return whether a file, or any file in a directory, has a suffix that a bundle takes by default."""
+    if path.name.endswith(CODE_SUFFIXES):
+        return True
+    return any(file.name.endswith(CODE_SUFFIXES) for file in path.rglob("*"))

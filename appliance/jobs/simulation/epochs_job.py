@@ -1,0 +1,51 @@
+"""The part of ``p2pfl-node simulate`` that asks a script for its number of epochs."""
+
+import tempfile
+from pathlib import Path
+from typing import Any, ClassVar
+
+from msgspec.structs import replace
+
+from appliance.aggregation.serialization import read_metadata
+from appliance.jobs.job import Caller, Code, Inputs, Job
+from appliance.jobs.simulation.sites import SimulatedSites
+from appliance.jobs.simulation.training_job import site_setups
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.site.order_source import SCRIPT_EPOCHS_KEY
+
+
+class ScriptEpochsJob(Job[int], frozen=True):
+    """Runs a script at the first site until it has an initial model. The result is its ``epochs``; 0 if it has none.
+
+    A running program's study can't change, so the simulation starts the script again.
+    """
+
+    result_type: ClassVar[Any] = int
+
+    study: Study
+    bundle: Bundle | None
+    sites: SimulatedSites
+
+    @property
+    def code(self) -> Code | None:
+        return Code.of_study(self.study, self.bundle)
+
+    @property
+    def activity(self) -> str:
+        return "starting the script"
+
+    @property
+    def inputs(self) -> Inputs:
+        return self.sites.inputs(self.study)
+
+    def run(self, _: Caller, /) -> int:
+        # Without a last round, the script has no reason to warn that the study has other epochs.
+        study = replace(self.study, rounds=replace(self.study.rounds, last=None))
+        setups = list(site_setups(study, self.sites))
+        with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache:
+            model = Simulation(study, setups, Path(cache), bundle=self.bundle).initial_model
+
+        epochs = read_metadata(model).get(SCRIPT_EPOCHS_KEY, "")
+        return int(epochs) if epochs.isdecimal() else 0
