@@ -48,6 +48,22 @@ async def _rows(view: ConsolePage, label: str) -> list[list[str]]:
     return await rows.evaluate_all("rows => rows.map(row => [...row.cells].map(cell => cell.textContent))")
 
 
+async def test_script_has_no_empty_panels_and_no_default_hyperparameters(browser: Browser) -> None:
+    node = study_scenes.typical()
+    script = replace(LOANS, name="script", task=TaskSettings("script"), privacy=study_scenes.SHARED)
+    node.put(script, history(3, binary), site_results=study_scenes.site_results(["node0"]), site_results_version=4)
+    async with open_node(browser, node) as view:
+        await view.open("/study/script")
+        await expect(view.page.locator("#model")).to_be_visible()
+        assert await view.page.locator("#forest, #cohort, #split, #statistics").count() == 0
+
+        await view.open("/compare?study=script&study=loans")
+        rows = await _rows(view, "Values in each study")
+        [rates] = [values for key, *values in rows if key == "training.learning_rate"]
+        assert sorted(rates) == ["0.001", "–"]
+        assert view.errors == []
+
+
 async def test_study_page_shows_progress_results_and_settings(typical: ConsolePage) -> None:
     await typical.open("/study/loans")
     text = await typical.text()

@@ -15,6 +15,7 @@ import { card, linkTo, metricChoice, note, pending, roundsText } from "./widgets
 const MAX_STUDIES = 8;
 const DEFAULT_STUDIES = 2;
 const IGNORED_SETTINGS = ["name", "description"];
+const SCRIPT_HYPERPARAMETERS = ["learning_rate", "batch_size", "proximal", "seed"];
 
 function distinct(values) {
   return [...new Set(values)];
@@ -241,8 +242,20 @@ function flatten(settings, prefix = "") {
   return pairs;
 }
 
+/** Return a study's settings by key. A script has its own hyperparameters, so the defaults don't describe it. */
+function settingsOf({ study, file }) {
+  const settings = new Map(flatten(study));
+  if (study.task.name !== "script") return settings;
+
+  for (const key of SCRIPT_HYPERPARAMETERS) {
+    const isStated = file.includes(`\n${key} = `);
+    if (!isStated) settings.delete(`training.${key}`);
+  }
+  return settings;
+}
+
 function differenceRows(entries) {
-  const allSettings = entries.map((entry) => new Map(flatten(entry.details.study)));
+  const allSettings = entries.map((entry) => settingsOf(entry.details));
   const allKeys = allSettings.flatMap((settings) => [...settings.keys()]);
 
   const rows = [];

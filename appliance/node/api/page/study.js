@@ -338,9 +338,25 @@ export function trainingSections(study, details) {
   };
 }
 
+/** Return a script's sections on sites and methods. Only its code knows its cohort and its split. */
+function scriptSections(study, details) {
+  const summary = summaryOf(study).value;
+  const methodsEntry = methodsOf(study);
+  const hasPooledMetricsOnly = details.study.privacy.site_metrics !== "shared";
+  return {
+    sites: siteCard(study, summary, details),
+    methods: [
+      methodsEntry.error && card({ id: "methods", title: "Methods" }, pending(methodsEntry)),
+      pair("training", modelCard(methodsEntry.value), privacyCard(methodsEntry.value)),
+      hasPooledMetricsOnly && statisticsCard(summary), // it says which rows these metrics lack
+    ],
+  };
+}
+
 function trainingPage(study, detailsEntry) {
   const details = detailsEntry.value;
   const sections = trainingSections(study, details);
+  if (details?.study.task.name === "script") Object.assign(sections, scriptSections(study, details));
   const points = curvesOf(study).value;
 
   const timing = points && timingCard(study, points);
