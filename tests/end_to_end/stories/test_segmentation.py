@@ -2,6 +2,8 @@
 
 import json
 import re
+import shlex
+import tomllib
 
 import pytest
 
@@ -43,7 +45,8 @@ def make(data, options, cache):
     return Organ(read(data.path, "training"), read(data.path, "validation"))
 """
 AS_TASK = {
-    "--task train.py": "--task organ_task:make",
+    "src/train.py --rounds 12 --all-sites -- --lr 0.01": """--bundle src --task organ_task:make --rounds 6 --all-sites
+sed -i -e 's/^batch_size = .*/batch_size = 2/' -e 's/^learning_rate = .*/learning_rate = 0.01/' organ.toml""",
     "p2pfl-node run": """cp ../../organ_task.py src
 sed -i 's/^accept = .*/accept = "all"\\naccept_code = true/' hospitals/node*/node.toml
 p2pfl-node run""",
@@ -55,6 +58,16 @@ p2pfl-node study result organ --json >result.json
 """
 
 
+def edit_command():
+    """Return a command that sets the keys which the tutorial's reader sets in an editor."""
+    [block] = _blocks("tutorials/segmentation.md", "toml")
+    expressions = []
+    for table, values in tomllib.loads(block).items():
+        for key, value in values.items():
+            expressions += ["-e", f"/^{key} = /d", "-e", rf"/^\[{table}\]/a {key} = {json.dumps(value)}"]
+    return shlex.join(["sed", "-i", *expressions, "organ.toml"])
+
+
 @pytest.mark.release
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("changes", [{}, AS_TASK], ids=["script", "task"])
@@ -62,6 +75,7 @@ def test_tutorial_with_few_scans_has_the_dice_of_plain_monai(tmp_path, changes):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / "organ_task.py").write_text(TASK)
     script = "".join(_blocks("tutorials/segmentation.md"))
+    script = script.replace("p2pfl-node study start", f"{edit_command()}\np2pfl-node study start")
     for old, new in changes.items():
         assert old in script
         script = script.replace(old, new)
