@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from appliance.common.errors import NodeGoneError, OperatorError
     from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work, WorkHeldError
-    from appliance.site.federated_loop import federate
-    from appliance.site.federated_trainer import federate_trainer
+    from appliance.site.pytorch.federated_loop import federate
+    from appliance.site.pytorch.federated_trainer import federate_trainer
     from appliance.trainer.datasets import load
     from appliance.trainer.images.dataset import read_images
     from appliance.trainer.tabular.exported_features import read_features
@@ -66,8 +66,8 @@ else:
         "Work": "appliance.site.client",
         "WorkHeldError": "appliance.site.client",
         "declare_operators": "appliance.trainer.vision",
-        "federate": "appliance.site.federated_loop",
-        "federate_trainer": "appliance.site.federated_trainer",
+        "federate": "appliance.site.pytorch.federated_loop",
+        "federate_trainer": "appliance.site.pytorch.federated_trainer",
         "load": "appliance.trainer.datasets",
         "read_features": "appliance.trainer.tabular.exported_features",
         "read_images": "appliance.trainer.images.dataset",

@@ -77,7 +77,8 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
     submitted: dict[WorkKind, dict[str, float]] = {}
     with Node(tmp_path) as node:
         script = subprocess.Popen(
-            [sys.executable, "-c", EXISTING_SCRIPT + _block(PROGRAMS, "The loop of Site.work", "python")], env=environment
+            [sys.executable, "-c", EXISTING_SCRIPT + _block(PROGRAMS, "The loop of Site.work", "python")],
+            env=environment,
         )
         kinds: tuple[WorkKind, ...] = ("first", "describe", "train", "judge")
         try:

@@ -9,8 +9,8 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import SWALR
 
 from appliance.common.errors import OperatorError
-from appliance.site.kept_state import KeptObjects, KeptStateStore
-from appliance.site.state_encoding import decode_state, encode_state
+from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
+from appliance.site.pytorch.state_encoding import decode_state, encode_state
 
 SCHEDULERS = {
     "milestones": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [1, 4]),

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from appliance.common.errors import OperatorError
-from appliance.site.state_encoding import decode_state, encode_state
+from appliance.site.pytorch.state_encoding import decode_state, encode_state
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, remove
 from appliance.system.own_files import find_own_files

@@ -4,7 +4,7 @@ import functools
 from typing import Any
 
 from appliance.common.errors import OperatorError
-from appliance.site.trainer_epochs import TrainerEpochs
+from appliance.site.pytorch.trainer_epochs import TrainerEpochs
 
 
 class LightningHooks:

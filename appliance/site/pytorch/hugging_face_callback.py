@@ -5,7 +5,7 @@ import sys
 from typing import Any
 
 from appliance.common.errors import OperatorError
-from appliance.site.trainer_epochs import TrainerEpochs
+from appliance.site.pytorch.trainer_epochs import TrainerEpochs
 
 _METRIC_PREFIX = "eval_"
 _TIMING_SUFFIXES = ("_runtime", "_per_second", "_time")

@@ -7,8 +7,8 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import Site
-from appliance.site.federated_loop import Evaluate, FederatedLoop, Membership, study_epochs
-from appliance.site.ranks import Ranks
+from appliance.site.pytorch.federated_loop import Evaluate, FederatedLoop, Membership, study_epochs
+from appliance.site.pytorch.ranks import Ranks
 
 
 class TrainerEpochs:

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from appliance.common.errors import OperatorError
-from appliance.site.federated_loop import find_membership
-from appliance.site.hugging_face_callback import HuggingFaceHooks
-from appliance.site.lightning_callback import LightningHooks
-from appliance.site.trainer_epochs import TrainerEpochs
+from appliance.site.pytorch.federated_loop import find_membership
+from appliance.site.pytorch.hugging_face_callback import HuggingFaceHooks
+from appliance.site.pytorch.lightning_callback import LightningHooks
+from appliance.site.pytorch.trainer_epochs import TrainerEpochs
 
 _LIGHTNING_PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
 """Lightning has two distributions, and a trainer accepts only the callbacks of its own."""

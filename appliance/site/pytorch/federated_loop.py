@@ -12,11 +12,11 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import SITE_VARIABLE, Site
-from appliance.site.kept_state import KeptObjects, KeptStateStore, forked_random_state
 from appliance.site.order_source import CHECKPOINTS_VARIABLE, SCRIPT_EPOCHS_KEY, STUDY_VARIABLE
 from appliance.site.payloads import to_count, to_number
-from appliance.site.ranks import Ranks
-from appliance.site.script_module import ScriptModule
+from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore, forked_random_state
+from appliance.site.pytorch.ranks import Ranks
+from appliance.site.pytorch.script_module import ScriptModule
 from appliance.site.work import Work
 
 DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"
