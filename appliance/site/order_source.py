@@ -19,7 +19,7 @@ STUDY_VARIABLE = "P2PFL_STUDY"
 CHECKPOINTS_VARIABLE = "P2PFL_CHECKPOINTS"
 """The directory in which ``federate`` keeps its state."""
 SCRIPT_EPOCHS_KEY = "script_epochs"
-"""The key in an initial model's metadata under which ``federate`` records the script's own number of epochs."""
+"""The key in an initial model's metadata under which ``federate`` records the script's own epochs, or 0."""
 POLL_TIMEOUT_S = 1.0
 """The interval at which a program that ends with its study asks for the study's state."""
 DELETION_GRACE_S = 30.0

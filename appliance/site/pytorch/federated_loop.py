@@ -33,7 +33,7 @@ def federate(
     train_samples: int,
     val_samples: int,
     keep: Sequence[Any] = (),
-    epochs: int | range = 1,
+    epochs: int | range | None = None,
     site: Path | str | None = None,
     study: str | None = None,
 ) -> Iterator[int]:
@@ -49,19 +49,19 @@ def federate(
         evaluate: returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``.
         train_samples, val_samples: the sizes of this site's training set and validation set.
         keep: the objects whose state survives a restart, such as the optimizer and the scheduler. It stays at the site.
-        epochs: their number, or a range such as ``range(1, 11)``. In a study, the study's file sets their number.
+        epochs: their number, or a range such as ``range(1, 11)``; None is one epoch. A study sets its own number.
         site, study: for a script that you start yourself, the node's site socket and the study's name. They default
             to ``P2PFL_SITE`` and ``P2PFL_STUDY``.
 
     Raises OperatorError.
     """
-    if not isinstance(epochs, range):
+    if epochs is not None and not isinstance(epochs, range):
         epochs = range(epochs)
     loop = FederatedLoop(model, evaluate, train_samples=train_samples, val_samples=val_samples, keep=keep)
 
     membership = find_membership(site, study)
     if membership is None:
-        return loop.run_alone(epochs)
+        return loop.run_alone(range(1) if epochs is None else epochs)
     return loop.run(membership, epochs)
 
 
@@ -134,10 +134,12 @@ class FederatedLoop:
             if self._ranks.rank == 0:
                 _print(f"epoch {epoch}: {_format_metrics(metrics)}")
 
-    def run(self, membership: Membership, epochs: range) -> Iterator[int]:
+    def run(self, membership: Membership, epochs: range | None) -> Iterator[int]:
         """Yield the study's epochs, numbered like ``epochs``, until the study has ended."""
+        script_epochs = len(epochs or ())
+        numbering = epochs or range(1)
         store = None
-        for step in self._steps(membership, len(epochs)):
+        for step in self._steps(membership, script_epochs):
             directory = self._checkpoints / f"{step.run}-{self._ranks.rank}-of-{self._ranks.size}"
             store = KeptStateStore(directory, self._kept)
 
@@ -149,7 +151,7 @@ class FederatedLoop:
                 self._submit(metrics)
                 continue
             for index in self._train(store, step, metrics):
-                yield epochs.start + index * epochs.step
+                yield numbering.start + index * numbering.step
 
         self.load_global_model()
         if store is not None:
@@ -285,7 +287,7 @@ def _check_study(work: Work, script_epochs: int) -> None:
         raise OperatorError(problem)
 
     total = study_epochs(work)
-    if total and total != script_epochs:
+    if total and script_epochs and total != script_epochs:
         log.warning(
             "the study trains %d epochs (rounds.last times training.epochs), and the script asks for %d. The study "
             "decides; if the script's schedule depends on its number, make the two equal",

@@ -144,13 +144,13 @@ def test_site_that_missed_rounds_gets_the_studys_epoch_its_own_state_and_a_warni
     assert [record.args for record in caplog.records] == [(4, 2, 1)]
 
 
-def test_study_with_another_number_of_epochs_decides_with_a_warning(tmp_path, caplog):
-    script = Script()
+@pytest.mark.parametrize(("asked", "expected", "warnings"), [(range(1, 11), [1, 2], [(2, 10)]), (None, [0, 1], [])])
+def test_study_sets_the_number_of_epochs_and_warns_of_another(tmp_path, caplog, asked, expected, warnings):
     with OneSiteStudy(tmp_path, [1, 2]).running() as study:
-        epochs = list(script.loop(range(1, 11), **study.arguments))
+        epochs = list(Script().loop(asked, **study.arguments))
 
-    assert epochs == [1, 2]
-    assert [record.args for record in caplog.records] == [(2, 10)]
+    assert epochs == expected
+    assert [record.args for record in caplog.records] == warnings
 
 
 class Mixed(nn.Module):
