@@ -1,61 +1,49 @@
-"""An unchanged LightningModule that takes part in a study: lightning_module.py SHARD SHARDS."""
+"""A Lightning script that trains alone, or in a study. digit_sites.py writes its data."""
 
-import sys
+import os
+from pathlib import Path
 
+import lightning
+import numpy as np
 import torch
-from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset, random_split
+from torch.utils.data import DataLoader, TensorDataset
 
-from p2pfl_node import Site, declare_operators
-
-declare_operators()  # Lightning imports torchvision, which otherwise fails with a CPU-only PyTorch
-
-import lightning  # noqa: E402 - see above
+from p2pfl_node import federate_trainer
 
 
 class Classifier(lightning.LightningModule):
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__()
-        self.layers = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+        self.layers = nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 10))
 
-    def training_step(self, batch: list[torch.Tensor]) -> torch.Tensor:
+    def training_step(self, batch):
         images, labels = batch
         return nn.functional.cross_entropy(self.layers(images), labels)
 
-    def validation_step(self, batch: list[torch.Tensor]) -> None:
+    def validation_step(self, batch):
         images, labels = batch
         logits = self.layers(images)
         accuracy = (logits.argmax(1) == labels).float().mean()
         self.log("val_loss", nn.functional.cross_entropy(logits, labels))
         self.log("val_acc", accuracy)
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.Adam(self.parameters(), lr=1e-2)
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters())
+        steps = self.trainer.estimated_stepping_batches  # of the whole study
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=5e-3, total_steps=steps)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
-shard, shards = map(int, sys.argv[1:])
-digits = load_digits()
-images = torch.tensor(digits.data[shard::shards]).float() / 16
-labels = torch.tensor(digits.target[shard::shards])
+def read(name):
+    arrays = np.load(Path(os.environ.get("P2PFL_DATA", "a"), name))
+    return TensorDataset(torch.tensor(arrays["images"]) / 255, torch.tensor(arrays["labels"]).long())
 
-torch.manual_seed(0)
-training, validation = random_split(TensorDataset(images, labels), [0.8, 0.2])
-model = Classifier()
 
-with Site() as site:
-    for work in site.work(first=model.state_dict()):
-        model.load_state_dict(work.weights)
-        # A new trainer for each round, because one that has reached max_epochs does not train again.
-        trainer = lightning.Trainer(
-            max_epochs=work.epochs,
-            devices=1,
-            logger=False,
-            enable_checkpointing=False,
-            enable_progress_bar=False,
-            enable_model_summary=False,
-        )
+lightning.seed_everything(0)
+train_set = read("train.npz")
+val_set = read("val.npz")
 
-        [metrics] = trainer.validate(model, DataLoader(validation, batch_size=64))  # the global model: before fit
-        trainer.fit(model, DataLoader(training, batch_size=32, shuffle=True))
-        work.submit(model.state_dict(), samples=len(training), metrics=metrics, validation_samples=len(validation))
+trainer = lightning.Trainer(max_epochs=10, logger=False, enable_checkpointing=False, enable_progress_bar=False)
+federate_trainer(trainer, train_samples=len(train_set), val_samples=len(val_set))
+trainer.fit(Classifier(), DataLoader(train_set, batch_size=32, shuffle=True), DataLoader(val_set, batch_size=64))

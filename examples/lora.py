@@ -14,7 +14,7 @@ import torch
 
 from p2pfl_node import Site, declare_operators
 
-declare_operators()  # peft imports torchvision, which otherwise fails with a CPU-only PyTorch
+declare_operators()  # peft imports torchvision, which fails if it was built for CUDA and PyTorch was not
 
 from peft import LoraConfig, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict  # noqa: E402 - see above
 from transformers import BertConfig, BertForSequenceClassification  # noqa: E402 - see above

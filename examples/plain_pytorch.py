@@ -1,51 +1,68 @@
-"""A PyTorch training loop that takes part in a study: plain_pytorch.py SHARD SHARDS."""
+"""An ordinary PyTorch script that trains alone, or in a study. digit_sites.py writes its data."""
 
-import sys
+import argparse
+import os
+from pathlib import Path
 
+import numpy as np
 import torch
-from sklearn.datasets import load_digits
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
-from p2pfl_node import Site
+from p2pfl_node import federate
 
-VALIDATION_ROWS = 100
 
-shard, shards = map(int, sys.argv[1:])
-digits = load_digits()
-site_images = torch.tensor(digits.data[shard::shards]).float() / 16
-site_labels = torch.tensor(digits.target[shard::shards])
-images = site_images[:-VALIDATION_ROWS]
-labels = site_labels[:-VALIDATION_ROWS]
-validation_images = site_images[-VALIDATION_ROWS:]
-validation_labels = site_labels[-VALIDATION_ROWS:]
+def read(path):
+    arrays = np.load(path)
+    return TensorDataset(torch.tensor(arrays["images"]) / 255, torch.tensor(arrays["labels"]).long())
 
-torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+
+def create_model():
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10))
 
 
 @torch.no_grad()
-def evaluate() -> dict[str, torch.Tensor]:
-    logits = model(validation_images)
-    return {
-        "loss": nn.functional.cross_entropy(logits, validation_labels),
-        "accuracy": (logits.argmax(1) == validation_labels).float().mean(),
-    }
+def measure(model, dataset):
+    images, labels = dataset.tensors
+    logits = model(images)
+    loss = nn.functional.cross_entropy(logits, labels)
+    accuracy = (logits.argmax(1) == labels).float().mean()
+    return loss, accuracy
 
 
-def train(epochs: int) -> None:
-    optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
-    for _ in range(epochs):
-        for batch in torch.randperm(len(labels)).split(32):
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--data", type=Path, default=os.environ.get("P2PFL_DATA", "a"))
+    parser.add_argument("--epochs", type=int, default=10)
+    parser.add_argument("--lr", type=float, default=0.02)
+    args = parser.parse_args()
+
+    torch.manual_seed(0)
+    train_set = read(args.data / "train.npz")
+    val_set = read(args.data / "val.npz")
+    model = create_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=args.epochs)
+
+    def evaluate():
+        loss, accuracy = measure(model, val_set)
+        train_loss, _ = measure(model, train_set)
+        return {"loss": loss, "accuracy": accuracy, "train_loss": train_loss}
+
+    for _epoch in federate(
+        model,
+        evaluate,
+        train_samples=len(train_set),
+        val_samples=len(val_set),
+        keep=[optimizer, scheduler],
+        epochs=args.epochs,
+    ):
+        for images, labels in DataLoader(train_set, batch_size=32, shuffle=True):
             optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
-            loss.backward()
+            nn.functional.cross_entropy(model(images), labels).backward()
             optimizer.step()
+        scheduler.step()
 
 
-with Site() as site:
-    for work in site.work(first=model.state_dict()):
-        model.load_state_dict(work.weights)
-        metrics = evaluate()  # of the global model, so before training
-        print(f"round {work.study_round}: global model accuracy on local data: {metrics['accuracy']:.1%}", flush=True)
-        train(work.epochs)
-        work.submit(model.state_dict(), samples=len(labels), metrics=metrics, validation_samples=VALIDATION_ROWS)
+if __name__ == "__main__":
+    main()

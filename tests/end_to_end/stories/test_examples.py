@@ -1,13 +1,11 @@
 """The programs of examples/ train for real nodes, or operate one."""
 
-import contextlib
 import itertools
 import os
 import runpy
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -17,52 +15,12 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.local.cluster import NodeProcess
 from appliance.local.cluster_checks import wait_until
-from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
-from appliance.protocol.settings import Privacy, Rounds
 from appliance.sdk.views.status import Status
-from appliance.site.client import SOCKET
 from p2pfl_node import Node
-from tests.end_to_end.process.cluster import PORTS_PER_NODE, cli
-from tests.ports import free_ports
+from tests.end_to_end.process.cluster import cli
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SITES = 3
-TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-port")
-
-
-@contextlib.contextmanager
-def cluster_with_trainers(
-    folder: Path, *programs: list[str], privacy: Privacy | None = None, rounds: Rounds | None = None
-) -> Iterator[list[NodeProcess]]:
-    """Run one node per program, with that program as its only trainer. ``privacy`` defaults to that of ``init``."""
-    plan = ClusterPlan(
-        nodes=len(programs),
-        base_port=free_ports(PORTS_PER_NODE * len(programs)),
-        rounds=rounds or Rounds(interval_s=0.0),
-        privacy=privacy or default_privacy(len(programs)),
-    )
-    nodes = [NodeProcess.from_config(file) for file in create_cluster(folder / "c", plan)]
-    trainers = []
-    try:
-        for number, (node, program) in enumerate(zip(nodes, programs, strict=True)):
-            node.start()
-            environment = {**os.environ, "P2PFL_SITE": str(node.config.state / SOCKET), "OMP_NUM_THREADS": "1"}
-            log = (folder / f"trainer{number}.log").open("wb")
-            with log:
-                command = [sys.executable, *program, str(number), str(len(programs))]
-                trainers.append(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
-        yield nodes
-    finally:
-        for trainer in trainers:
-            trainer.terminate()
-            trainer.wait()
-        for node in nodes:
-            node.kill()
-
-
-def trainer_output(folder: Path) -> str:
-    """Return what the trainers printed."""
-    return "\n".join(log.read_text() for log in sorted(folder.glob("trainer*.log")))
 
 
 def check_adapter(node: NodeProcess, study: str, out: Path, loss: float) -> None:
@@ -86,7 +44,7 @@ def check_adapter(node: NodeProcess, study: str, out: Path, loss: float) -> None
 @pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "exchange"),
-    [("plain_pytorch", "sum"), ("plain_pytorch", "sealed"), ("scikit_learn", "sum"), ("lora", "sum")],
+    [("scikit_learn", "sealed"), ("scikit_learn", "sum"), ("lora", "sum")],
 )
 def test_example_trainer_participates_in_study(script_cluster, tmp_path: Path, name: str, exchange: str) -> None:
     study = f"{name}-{exchange}".replace("_", "-")
@@ -102,24 +60,6 @@ def test_example_trainer_participates_in_study(script_cluster, tmp_path: Path, n
     assert all(model.updates >= 2 for model in lineage[1:])
     assert len({model.digest for model in lineage}) == len(lineage)
     assert lineage[2].metrics.has_accuracy
-
-
-@pytest.mark.release
-def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
-    distributed = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
-    single = [str(EXAMPLES / "plain_pytorch.py")]
-    with cluster_with_trainers(tmp_path, distributed, single, single) as nodes:
-        try:
-            wait_until(nodes[1].status, "the node responds", timeout_s=60)
-            # torchrun starts slowly, and the other two sites need not wait for it.
-            wait_until(
-                lambda: [model.updates for model in nodes[1].lineage()].count(SITES) >= 2,
-                "two rounds with all sites",
-                timeout_s=150,
-            )
-        finally:
-            print(trainer_output(tmp_path))
-    assert "2 workers have trained on 499 samples" in trainer_output(tmp_path)
 
 
 @pytest.mark.release

@@ -1,30 +1,31 @@
-"""The Lightning and Hugging Face examples learn, and report their metrics, on a real cluster."""
+"""The examples for Lightning, Hugging Face and torchrun learn, and report their metrics, on a real cluster."""
 
-from pathlib import Path
+import re
+import shutil
 
 import pytest
 
-EXAMPLES = Path(__file__).parents[3] / "examples"
-PASSIVE_SITE = """
-from p2pfl_node import Site
+from tests.end_to_end.stories.test_tutorials import ROOT, _run_script
 
-for work in Site().work():
-    work.submit(work.weights, samples=1)
+COMMANDS = f"""
+python {ROOT}/examples/digit_sites.py
+p2pfl-node init lab --data a --data b --data c --accept-code
+p2pfl-node run --all lab 2>lab/log &
+export P2PFL_CONFIG=lab/node0/node.toml
+p2pfl-node study new digits train.py --rounds 10
+p2pfl-node study start digits.toml --wait
+kill %%
+wait
 """
-"""A site without weight or metrics, which spares the time to import a framework."""
 
 
 @pytest.mark.release
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize(("example", "validation_rows"), [("lightning_module", 119), ("hugging_face_trainer", 100)])
-def test_example_learns_and_reports_metrics(script_cluster, example, validation_rows):
-    cluster = script_cluster
-    name = example.replace("_", "-")
-    with cluster.run([EXAMPLES / f"{example}.py"], ["-c", PASSIVE_SITE], ["-c", PASSIVE_SITE]):
-        cluster.wait(lambda: "trainer" not in " ".join(cluster["node0"].status().faults), "the example is connected")
-        cluster.start_study(name, {"exchange": "sealed", "trusted_sites": True}, training={"epochs": 2})
-        best = cluster.finish(name)
-    untrained = cluster.client.models(name)[0]
-    assert best["held_out"] == validation_rows
-    assert best["accuracy"] > max(0.85, untrained["accuracy"])
-    assert best["loss"] < untrained["loss"] / 2
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("example", ["lightning_module", "hugging_face_trainer", "torchrun"])
+def test_example_learns_the_digits_that_no_site_has_alone(tmp_path, example):
+    shutil.copy(ROOT / "examples" / f"{example}.py", tmp_path / "train.py")
+    printed = _run_script(COMMANDS, tmp_path, within_s=380)
+
+    assert re.search(r"(?m)^Samples +360$", printed), printed
+    assert float(*re.findall(r"(?m)^Accuracy +([\d.]+) %", printed)) > 75, printed
+    assert "Traceback" not in (tmp_path / "lab/log").read_text()
