@@ -26,7 +26,8 @@ nav:
   - Home: index.md
   - Tutorials:
       - Installation: tutorials/installation.md
-      - Your first project: tutorials/first-project.md
+      - A PyTorch script: tutorials/pytorch-script.md
+      - A consortium of hospitals: tutorials/first-project.md
       - Tabular data: tutorials/tabular-data.md
       - Images: tutorials/images.md
       - A PyTorch task: tutorials/pytorch-task.md
@@ -36,6 +37,7 @@ nav:
       - Statistics and survival analysis: tutorials/statistics.md
       - Three machines: tutorials/three-machines.md
   - Guides:
+      - Adapt a training script: guides/training-script.md
       - Describe your data: guides/data-descriptions.md
       - Run studies: guides/studies.md
       - Review a study: guides/review.md
@@ -43,7 +45,6 @@ nav:
       - Send code with a study: guides/code-bundles.md
       - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
-      - Your own training program: guides/training-script.md
       - Choose a strategy: guides/strategies.md
       - Evaluate and select a model: guides/evaluation.md
       - Report a result: guides/reporting.md

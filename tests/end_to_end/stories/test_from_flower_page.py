@@ -6,7 +6,7 @@ import json
 import pytest
 from safetensors.numpy import load_file
 
-from tests.end_to_end.stories.test_tutorials import _blocks, _run_script
+from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _run_script
 
 
 @pytest.mark.release
@@ -17,7 +17,7 @@ def test_ported_client_runs_as_written(tmp_path):
         ast.parse(original)
     (tmp_path / "client.py").write_text(client)
     [commands] = _blocks("tutorials/from-flower.md")
-    shorten = "sed -i 's/^last = [0-9]*/last = 3/' digits.toml\n"
-    _run_script(commands.replace("p2pfl-node run", shorten + "p2pfl-node run"), tmp_path, within_s=160)
+    commands = commands.replace("client.py", "client.py --rounds 8")
+    _run_script(f"python {ROOT}/examples/digit_sites.py\n{commands}", tmp_path, within_s=160)
     assert load_file(tmp_path / "best.safetensors")["0.weight"].shape == (16, 1, 3, 3)
     assert json.loads((tmp_path / "best.safetensors.json").read_text())["lineage"]["metrics"]["accuracy"] > 0.8

@@ -119,23 +119,50 @@ def test_first_project_leads_quietly_from_founding_into_the_second_year(tmp_path
     assert "max_heart_rate" in (tmp_path / "demo/heart/risk.txt").read_text(encoding="utf-8")
 
 
-def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
-    """The pages share their commands. The clone and ``make`` are replaced by links to this checkout and its venv."""
+def test_readme_leads_from_a_script_to_its_export(tmp_path: Path) -> None:
+    """The clone and ``make`` are replaced by links to this checkout and its venv."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     readme = "".join(_blocks("../README.md")).splitlines(keepends=True)
-    activate, *commands = (line for line in readme if not line.startswith(("git clone ", "export PIP_", "make ")))
-    example_data, five_commands, *inspection, stop = _blocks("tutorials/tabular-data.md")
-    assert "".join(commands) == example_data + five_commands, "the README's commands differ from the tutorial's"
-    assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
-    # The README must put the program on the PATH itself. `wait` returns only if it also stops the nodes.
-    script = ["PATH=/usr/bin:/bin\n", HIDE_LIBRARIES, activate, example_data, five_commands, *inspection, stop, "wait"]
-    printed = _run_script("".join(script), tmp_path, within_s=300)
+    commands = [line for line in readme if not line.startswith(("git clone ", "export PIP_", "make "))]
+    # The README must put the program on the PATH itself. `wait` returns only if the nodes stop.
+    printed = _run_script("".join(["PATH=/usr/bin:/bin\n", *commands, "kill %%\nwait"]), tmp_path, within_s=300)
+
+    assert _warnings(printed) == []
+    assert _missing_output("../README.md", printed) == [], printed
+    alone = re.findall(r"(?m)^epoch 9: .* accuracy ([\d.]+)", printed)
+    together = re.findall(r"(?m)^Accuracy +([\d.]+) %", printed)
+    assert float(*alone) < 0.7, printed
+    assert float(*together) > 90, printed
+    assert (tmp_path / "demo/readme/digits.safetensors").exists()
+
+
+@pytest.mark.release
+@pytest.mark.timeout(400)
+def test_script_tutorial_leads_from_training_alone_to_the_model_at_home(tmp_path: Path) -> None:
+    page = "tutorials/pytorch-script.md"
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    printed = _run_script("".join(_blocks(page)) + "wait", tmp_path, within_s=380)
+
+    assert _warnings(printed) == []
+    assert _missing_output(page, printed) == [], printed
+    slow, fast = map(float, re.findall(r"(?m)^train loss +([\d.]+)$", printed))
+    assert fast < slow / 2
+    assert float(*re.findall(r"accuracy at site a: ([\d.]+)%", printed)) > 90
+
+    [excerpt] = _blocks(page, "python")
+    source = (ROOT / "examples/plain_pytorch.py").read_text()
+    assert "".join(excerpt.partition("...")[0].split()) in "".join(source.split())
+
+
+def test_tabular_tutorial_leads_from_three_tables_to_predictions(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    script = "".join(_blocks("tutorials/tabular-data.md"))
+    printed = _run_script(HIDE_LIBRARIES + script + "wait", tmp_path, within_s=300)
 
     assert _warnings(printed) == []
     lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/demo/", "").splitlines()]
     inferred, predicted = _blocks("tutorials/tabular-data.md", "")
-    assert _blocks("../README.md", "") == [predicted]
     assert [line for line in inferred.splitlines() if line not in lines] == [], printed
     assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
         re.sub(r"[\d. ]+", "", line) for line in lines

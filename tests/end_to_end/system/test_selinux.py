@@ -37,7 +37,7 @@ def guest():
 
 @pytest.fixture
 def banks(guest, tmp_path):
-    """The README's cluster. The guest gets the files of node1, and the other nodes run on the host."""
+    """The cluster of the tutorial on tables. The guest gets the files of node1, and the other nodes run on the host."""
     with contextlib.chdir(tmp_path), contextlib.ExitStack() as stack:
         sh(sys.executable, ROOT / "examples/bank_tables.py")
         tables = [f"--data=table:bank{number}.csv" for number in range(3)]
@@ -55,10 +55,11 @@ def banks(guest, tmp_path):
 
 
 @pytest.mark.usefixtures("banks")
-def test_installed_node_runs_the_readmes_study_to_its_predictions(guest):
+def test_installed_node_runs_the_tutorials_study_to_its_predictions(guest):
     guest.run(INSTALL_NODE)
-    readme = (ROOT / "README.md").read_text()
-    for command in re.findall(r"^(p2pfl-node (?:study|model) .*) --config \S+$", readme, re.MULTILINE):
+    page = (ROOT / "docs/tutorials/tabular-data.md").read_text()
+    commands = page.partition("## From tables to predictions")[2].split("```")[1]
+    for command in re.findall(r"^(p2pfl-node (?:study|model) .*) --config \S+$", commands, re.MULTILINE):
         report(f"{command}\n{guest.run(f'{command} </dev/null 2>&1')}")
 
     assert guest.run("wc -l <predictions.csv") == "1501\n"
