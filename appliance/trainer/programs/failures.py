@@ -46,6 +46,7 @@ _LINK_ADVICE = (
     "if the code reads this path from the site's data, add "
     'links = {{ "{name}" = "/srv/..." }} under [data.NAME] in node.toml, and run p2pfl-node reload'
 )
+_DIRECTORY_ADVICE = "if the code writes this file, it must create {directory} first, in its own working directory"
 _DEBUGGER_ADVICE = "breakpoint() works only under p2pfl-node check on a terminal (docs/reference/running-code.md)"
 _MAX_NAME_LENGTH = 200
 
@@ -99,7 +100,7 @@ def advise(error: BaseException) -> str:
 
     for cause in causes(error):
         if name := _find_missing_relative_file(cause):
-            return "; " + _LINK_ADVICE.format(name=name[:_MAX_NAME_LENGTH])
+            return _advise_on_file(name[:_MAX_NAME_LENGTH])
     return ""
 
 
@@ -111,6 +112,14 @@ def causes(error: BaseException) -> Iterator[BaseException]:
             return
         yield cause
         cause = cause.__cause__ or cause.__context__
+
+
+def _advise_on_file(name: str) -> str:
+    advice = "; " + _LINK_ADVICE.format(name=name)
+    directory = Path(name).parent
+    if not os.path.isdir(directory):  # the error does not say whether the code reads or writes
+        advice += "; " + _DIRECTORY_ADVICE.format(directory=f"{directory}/")
+    return advice
 
 
 def _is_download_error(error: BaseException) -> bool:

@@ -68,6 +68,7 @@ def test_script_and_its_child_have_the_settings_of_the_dataset(tmp_path, rows):
     [
         ("open('data/rows.csv')", '"data/rows.csv" ='),
         ("import os; open(os.path.abspath('rows.csv'))", '"rows.csv" ='),
+        ("open('results/sample.png', 'w')", "create results/"),
         ("import numpy; numpy.loadtxt('rows.csv')", "links"),
         ("import urllib.error as e\ntry: raise e.URLError('x')\nexcept OSError: raise KeyError('y' * 900)", "HF_HOME"),
         ("raise type('OfflineModeIsEnabled', (ConnectionError,), {})()", "HF_HOME"),
