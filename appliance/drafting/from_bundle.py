@@ -106,7 +106,6 @@ def inherit_bundle(draft: Draft, out: Path, study_file: Path, private: Collectio
     if task_type(study.task).has_server_app:
         return with_bundle(draft, files, source, omitted=[])
 
-    private = [*private, *_read_excluded(folder, source)]
     excluded = relative_names(private, source)
     include = []
     for name in files:
@@ -116,11 +115,14 @@ def inherit_bundle(draft: Draft, out: Path, study_file: Path, private: Collectio
     return bundle_draft(draft, out, source, include, private)
 
 
-def _read_excluded(folder: Path, source: Path) -> list[Path]:
-    """Return the paths of ``source`` that were excluded from its copy in ``folder``."""
-    file = folder / EXCLUDED_FILE
-    if not file.exists():
+def read_excluded(study_file: Path) -> list[Path]:
+    """Return the paths that were excluded from a study file's bundle."""
+    folder = find_bundle_folder(load_study(study_file), study_file.parent)
+    if folder is None or not (folder / EXCLUDED_FILE).exists():
         return []
+
+    file = folder / EXCLUDED_FILE
+    source = (folder / SOURCE_LINK).resolve()
     with state_errors("read", file):
         names = os.fsdecode(file.read_bytes()).splitlines()
     return [source / name for name in names]

@@ -25,7 +25,8 @@ CODE_SUFFIXES = (".py", ".toml", ".yaml", ".yml")
 """Other files, such as .csv, .json and .txt, are often data."""
 _FOREIGN_DIRECTORY_MARKERS = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml", "ca.key", "ca/ca.key")
 """The entries that mark a directory as another bundle, a Python environment, a node, a CA or a cluster."""
-_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----\s+[A-Za-z0-9+/]{40}")
+_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\[rn])+[A-Za-z0-9+/]{40}")
+"""In JSON and in Python, the line break is escaped."""
 
 
 def collect_files(

@@ -13,7 +13,14 @@ from appliance.cli.shared.options import FILE, digest_option
 from appliance.cli.study.data_lookup import site_data_paths
 from appliance.common.errors import OperatorError
 from appliance.drafting.draft import Draft
-from appliance.drafting.from_bundle import bundle_draft, draft_from_entry, find_source, inherit_bundle, relative_names
+from appliance.drafting.from_bundle import (
+    bundle_draft,
+    draft_from_entry,
+    find_source,
+    inherit_bundle,
+    read_excluded,
+    relative_names,
+)
 from appliance.drafting.from_code import draft_from_task, draft_from_template
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_weights, with_base_model, with_weights
@@ -158,6 +165,8 @@ class CodeOptions:
             if directory is None or not relative_names([path], directory):
                 raise OperatorError(f"--exclude {path}: there is no such file or directory among the study's code")
         private = [*self.exclude, *data]
+        if source is not None:
+            private += read_excluded(source)
         if directory is not None:
             private += site_data_paths(site, directory)
 

@@ -125,6 +125,15 @@ def test_copy_replaces_the_arguments_and_keeps_the_exclusions():
     assert (study("faster").rounds.last, study("longer").rounds.last, study("longer").rounds.patience) == (4, 9, None)
     assert bundled("longer") == CODE
 
+    run("study new more --from first.toml --bundle . --include runs/last.pt")
+    assert bundled("more") == sorted([*CODE, "runs/last.pt"])
+
+
+def test_bundle_takes_no_private_key_from_a_string():
+    header = "-----BEGIN PRIVATE" + " KEY-----"
+    Path("settings.py").write_text(f"KEY = {header + chr(10) + 'M' * 64!r}")
+    assert "private key" in run("study new s train.py", status=1)
+
 
 @pytest.mark.slow
 def test_init_gives_each_node_its_directory_and_no_bundle_gets_data_or_keys():
