@@ -1,7 +1,8 @@
 """Wraps the PyTorch datasets of a task in ``Stored``, and rejects what is no dataset."""
 
+import contextlib
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -36,10 +37,28 @@ def wrap_datasets(task: Task) -> Task:
         dataset = getattr(task, attribute)
         if callable(getattr(dataset, "batches", None)):
             continue
-        if problem := _find_problem(dataset):
+        problem = _find_problem(dataset)
+        if problem and attribute == "training" and task.has_own_loop:  # only its ``fit`` must understand the value
+            continue
+        if problem:
             raise OperatorError(f"the task {task.name}: its {set_name} is {problem}")
         setattr(task, attribute, _PlainDataset(dataset))
     return task
+
+
+@contextlib.contextmanager
+def unwrapped_datasets(task: Task) -> Iterator[None]:
+    """Give a task its own datasets back, for its ``fit``."""
+    wrappers = {name: getattr(task, name) for name in _SET_NAMES if isinstance(getattr(task, name), _PlainDataset)}
+    for name, wrapper in wrappers.items():
+        setattr(task, name, wrapper._dataset)
+    try:
+        yield
+    finally:
+        for name, wrapper in wrappers.items():
+            if getattr(task, name) is wrapper._dataset:
+                setattr(task, name, wrapper)
+        wrap_datasets(task)  # ``fit`` may have replaced one
 
 
 def _find_problem(dataset: object) -> str:

@@ -90,6 +90,22 @@ def test_hooks_can_still_use_the_dataset():
         assert torch.equal(features, FEATURES[list(indices)])
 
 
+@pytest.mark.parametrize("training", [Pairs(), DataLoader(TENSORS)], ids=["dataset", "loader"])
+def test_own_loop_gets_what_its_task_has_passed(training):
+    seen = []
+
+    class OwnLoop(CustomTask):
+        def fit(self, network, settings, tell):
+            seen.append(self.training)
+
+    task = OwnLoop(partial(nn.Linear, 4, 4), held_out=TENSORS, classes=4)
+    task.training = training
+    train(Trainer(SETTINGS, task))
+
+    assert seen == [training]
+    assert isinstance(task.held_out, Stored)
+
+
 @pytest.mark.parametrize(
     ("value", "cause"),
     [
