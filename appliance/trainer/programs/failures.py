@@ -154,9 +154,17 @@ def _describe(error: BaseException, advice: str, file: str, line: int) -> Failur
     if isinstance(error, SyntaxError) and file:
         text = f"{name}: {error.msg}"  # the full message would repeat the location
     else:
-        text = f"{name}: {error}"
+        text = f"{name}: {_without_traceback(str(error))}"
     text = text[: _MAX_TEXT_LENGTH - len(advice)] + advice
     return Failure(text=text, exception=_shareable_type(error), file=file, line=line)
+
+
+def _without_traceback(message: str) -> str:
+    """Return the first and the last line of a message that quotes a traceback, as that of a DataLoader does."""
+    if "Traceback (most recent call last)" not in message:
+        return message
+    lines = message.strip().splitlines()
+    return f"{lines[0]} {lines[-1]}"
 
 
 def _shareable_type(error: BaseException) -> ExceptionType:

@@ -84,6 +84,12 @@ def test_failure_has_the_advice_that_fits(tmp_path, script, advice):
     assert (advice or "") in failure.text
 
 
+def test_failure_of_a_worker_has_its_cause_and_no_traceback(tmp_path):
+    message = 'Caught in worker 0.\nOriginal Traceback (most recent call last):\n  File "x.py"\nValueError: odd\n'
+    failure = run_script(tmp_path, f"raise ValueError({message!r})", Data())
+    assert failure.text == "ValueError: Caught in worker 0. ValueError: odd"
+
+
 def test_links_follow_the_settings_and_never_touch_the_targets(tmp_path, rows):
     workspace = tmp_path / "workspace"
     (workspace / "data" / "MNIST" / "raw").mkdir(parents=True)  # from a failed download
