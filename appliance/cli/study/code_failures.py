@@ -33,10 +33,13 @@ _SITE_TEXTS = (
     "no cuda gpus",
     "no nvidia driver",
     "not compiled with cuda",
+    "num_samples=0",
     "out of memory",
     "p2pfl-node reload",
 )
 """Libraries raise a general exception for a missing device or dataset. Only this site's message is known."""
+_CRASH_TEXTS = ("the program exited with status", "the program was killed by a signal")
+"""How ``describe_exit`` reports an end without an exception, unless memory may be the cause."""
 _EXCEPTION_IN_FAULT = re.compile(r"\b(\w+Error): ")
 
 
@@ -85,7 +88,9 @@ def _has_code_failure(status: Status, view: StudyView, site: NodeName) -> bool:
 
     exception, _, _ = node.code_failures.get(view.name, "").partition(" ")
     shares_exceptions = any(view.name in other.code_failures for other in status.nodes.values())
-    if not shares_exceptions:  # installed code, or a privacy budget: this site's exception stands for all
+    if not shares_exceptions:  # a crash, installed code, or a privacy budget: this site's failure stands for all
+        if any(text in own_message for text in _CRASH_TEXTS):
+            return True
         if match := _EXCEPTION_IN_FAULT.search(own_message):
             exception = match[1]
     return bool(exception) and exception not in _SITE_EXCEPTIONS

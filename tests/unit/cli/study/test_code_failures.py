@@ -11,6 +11,7 @@ from appliance.federation.rounds.participant_state import FAILURE_RETRY_S
 from appliance.node.status.diagnostics import diagnose
 from appliance.node.status.study_views import _with_data_problems
 from appliance.sdk.views.studies import SiteView
+from appliance.trainer.programs.program import describe_exit
 from tests.end_to_end.browser.scenes import NODES, error_fault, healthy
 from tests.unit.cli.study.test_wait import ScriptedApi
 
@@ -55,7 +56,11 @@ def test_wait_ends_with_the_place_of_the_traceback(monkeypatch):
         study_wait.follow_study(ScriptedApi(status, status, replace(status, is_member=False)), status.studies[0].name)
 
 
-@pytest.mark.parametrize("status", [failing(), failing(exception="")], ids=["bundle", "installed code"])
+@pytest.mark.parametrize(
+    "status",
+    [failing(), failing(exception=""), *(failing(exception="", message=describe_exit(status)) for status in (1, -11))],
+    ids=["bundle", "installed code", "exit", "segmentation fault"],
+)
 def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
     first_failure = status, FAILURE_RETRY_S
     retry = failing(state=SiteView("training")), 100
@@ -71,6 +76,8 @@ def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
         {"exception": "FileNotFoundError in train.py, line 3"},
         {"exception": "RuntimeError in train.py, line 3", "message": "RuntimeError: No CUDA GPUs are available"},
         {"exception": "", "message": "trainer.device is cuda, but there is no GPU"},
+        {"exception": "", "message": describe_exit(-9)},
+        {"exception": "ValueError in train.py, line 3", "message": "ValueError: ... but got num_samples=0"},
         {"kind": "missing-column"},
     ],
 )
