@@ -107,8 +107,8 @@ def naming_omitted_files(draft: Draft) -> Iterator[None]:
         for name in find_omitted(draft.omitted, draft.weights):
             if f"{name}'" in message:
                 path = (draft.source or Path()) / name
-                remedy = f"The bundle lacks {name}: add --include {name} for text, or else --weights {path}"
-                error.args = (f"{message}. {remedy}",)
+                remedy = f"the bundle lacks {name}: add --include {name} for text, or else --weights {path}"
+                error.args = (f"{remedy}\n{message}",)
                 break
         raise
 

@@ -103,7 +103,8 @@ class ProgramModel:
             self._base_ties = _read_ties(base)
             description = self.declared.without_tied(self._base_ties).check(base, compares_shapes=compares_shapes)
         except RemoteError as error:
-            raise OperatorError(f"this program trains another model: {error.reason}") from None
+            remedy = "all sites must build the same model, with the same vocabulary and classes"
+            raise OperatorError(f"this program trains another model: {error.reason}; {remedy}") from None
 
         strategy = study["aggregation"]["strategy"]
         warnings = []
