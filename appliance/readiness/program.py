@@ -36,7 +36,7 @@ from appliance.trainer.programs import program
 
 _UNCHANGED_WARNING = (
     "training changed no weight. Check that the optimizer steps the model that the code submits, and that its "
-    "learning rate is not 0."
+    "learning rate is not 0, as it may be at the start of a warm-up."
 )
 
 

@@ -149,6 +149,8 @@ function summaryCard(study, points, details, summary) {
   );
 }
 
+const SCRIPT_CURVE_SCOPE = "The script's metrics, averaged over the sites by their validation samples";
+
 /** Return whom the learning curves describe. */
 export function curveScope(study) {
   const text = "On the pooled validation sets of the sites";
@@ -161,7 +163,7 @@ function hasMissedRounds({ participation }) {
   return Object.values(participation ?? {}).some(({ present, rounds }) => present < rounds);
 }
 
-function curveCard(study, curves) {
+function curveCard(study, curves, details) {
   const header = { id: "curves", title: "Learning curves" };
   if (study.only_judges) return null;
 
@@ -171,11 +173,12 @@ function curveCard(study, curves) {
   const metrics = plottedMetrics(study, points);
   if (metrics.length === 0) return card(header, note(noCurveReason(study)));
 
+  const isScript = details?.study.task.name === "script";
   const [mainMetric, ...otherMetrics] = metrics;
   const largeCurve = mainCurve(study, points, mainMetric);
   const smallCurves = otherMetrics.map((metric) => smallCurve(study, points, metric));
   return card(
-    { ...header, subtitle: curveScope(study) },
+    { ...header, subtitle: isScript ? SCRIPT_CURVE_SCOPE : curveScope(study) },
     curves.error && pending(curves),
     largeCurve,
     smallCurves.length > 0 && h("div", { class: "multiples" }, smallCurves),
@@ -320,7 +323,7 @@ export function trainingSections(study, details) {
   const residuals = store.report ? null : residualCard(study, result, details);
   return {
     summary: summaryCard(study, curves.value, details, summary),
-    curves: curveCard(study, curves),
+    curves: curveCard(study, curves, details),
     performance: [performanceCard(study, summary), calibrationCard(summary, details)],
     evaluation: pair("evaluation", roc, residuals, classCard(study, result, details, summary)),
     sites: [forestCard(summary), siteCard(study, summary, details)],
