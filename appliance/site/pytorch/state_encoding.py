@@ -74,7 +74,10 @@ class _Encoder:
     def _encode_tensor(self, tensor: Tensor) -> list[object]:
         flat = tensor.detach().cpu().contiguous().reshape(-1)
         self.buffers.append(flat.view(torch.uint8).numpy().data)
-        return [_dtype_name(tensor.dtype), list(tensor.shape)]
+
+        # A fused optimizer needs its state in the parameter's memory layout. empty_like removes gaps and overlaps.
+        strides = torch.empty_like(tensor, device="meta").stride()
+        return [_dtype_name(tensor.dtype), list(tensor.shape), list(strides)]
 
     def _encode_array(self, value: np.ndarray[Any, Any] | np.generic) -> list[object]:
         self.buffers.append(memoryview(value.tobytes()))
@@ -104,10 +107,14 @@ class _Decoder:
         items = {self.decode(key): self.decode(item) for key, item in content}
         return Counter(items) if kind == "counter" else items
 
-    def _decode_tensor(self, dtype: str, shape: list[int]) -> Tensor:
+    def _decode_tensor(self, dtype: str, shape: list[int], strides: list[int]) -> Tensor:
         tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
         tensor.reshape(-1).view(torch.uint8).numpy()[:] = self._read(tensor.nbytes)
-        return tensor
+        if list(tensor.stride()) == strides:
+            return tensor
+
+        strided = torch.empty_strided(shape, strides, dtype=tensor.dtype, device="cpu")
+        return strided.copy_(tensor)
 
     def _decode_array(self, dtype: str, shape: list[int], is_scalar: bool) -> Any:
         content = self._read(math.prod(shape) * np.dtype(dtype).itemsize)

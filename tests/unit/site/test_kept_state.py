@@ -93,3 +93,12 @@ def test_corrupt_state_is_an_error_once_and_is_not_removed(tmp_path):
         store.restore(1)
     assert not store.rounds()
     assert len(list(tmp_path.iterdir())) == 1
+
+
+def test_dense_tensor_keeps_its_memory_layout():
+    channels_last = torch.rand(2, 3, 4, 5).to(memory_format=torch.channels_last)
+    tensors = [channels_last, torch.rand(3).expand(2, 3), torch.rand(4, 4)[:, :2]]
+    decoded = decode_state(memoryview(b"".join(encode_state(tensors))))
+
+    torch.testing.assert_close(decoded, tensors, rtol=0, atol=0)
+    assert decoded[0].stride() == channels_last.stride()
