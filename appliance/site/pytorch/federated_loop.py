@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
-from torch import nn
+from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import SITE_VARIABLE, Site
@@ -125,6 +125,8 @@ class FederatedLoop:
         """The latest work. It stays None on the other ranks."""
         self._state_round: int | None = None
         """The saved round whose state the kept objects have; None if they have another."""
+        self._own_buffers = self._module.copy_statistics()
+        """The buffers as the script built them, until a round has shown which of them training changes."""
 
     def run_alone(self, epochs: range) -> Iterator[int]:
         for epoch in epochs:
@@ -246,11 +248,15 @@ class FederatedLoop:
         """Yield a round's epochs, counted from the study's first, and submit the result."""
         self._state_round = None
         frozen_sums = self._module.frozen_sums()
+        global_buffers = self._module.copy_statistics() if self._own_buffers else {}
         for done in range(step.epochs):
             if self._must_end(done / step.epochs):
                 return
             yield (step.round - 1) * step.epochs + done
         self._module.require_frozen_unchanged(frozen_sums)
+        if self._own_buffers:
+            self._warn_of_replaced_buffers(global_buffers)
+            self._own_buffers = {}
 
         # Saved first, because the node does not ask again for a round whose update it has.
         store.save(step.round)
@@ -261,6 +267,24 @@ class FederatedLoop:
             store.remove(step.round)
             raise
         self._state_round = step.round
+
+    def _warn_of_replaced_buffers(self, global_buffers: Mapping[str, Tensor]) -> None:
+        """Name the constants in which sites differ, because they may come from a site's data."""
+        names = []
+        for name, trained in self._module.copy_statistics().items():
+            own = self._own_buffers[name]
+            if own.shape != trained.shape or not trained.equal(global_buffers[name]):
+                continue
+            if not own.allclose(trained, rtol=1e-3, atol=1e-4):  # aggregation rounds equal values too
+                names.append(name)
+
+        if names and self._ranks.rank == 0:
+            log.warning(
+                "the global model has replaced this site's values of the buffers %s, which training does not change. "
+                "Sites exchange all buffers; if one comes from a site's data, keep it at the site with "
+                "register_buffer(..., persistent=False)",
+                ", ".join(names),
+            )
 
     def _must_end(self, fraction_done: float) -> bool:
         """Report the progress, and return whether the node no longer needs this work."""

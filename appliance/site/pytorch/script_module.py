@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.loss import _Loss
 from torch.nn.parallel import DistributedDataParallel
 
 from appliance.common.errors import OperatorError
@@ -26,6 +27,7 @@ class ScriptModule:
         if not isinstance(module, nn.Module):
             raise OperatorError(f"federate needs a torch.nn.Module, and got a {type(module).__name__}")
         self._module = _unwrap(module)
+        self._local_keys = _find_local_keys(self._module)
 
         self.frozen: dict[str, Tensor] = {}
         self.statistics: list[str] = []
@@ -42,10 +44,10 @@ class ScriptModule:
                 self.frozen[name] = tensor
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the parameters and buffers of the state dict."""
+        """Return the parameters and buffers of the state dict, except those that stay at the site."""
         tensors = {}
         for key, value in self._module.state_dict(keep_vars=True).items():
-            if isinstance(value, Tensor):
+            if isinstance(value, Tensor) and key not in self._local_keys:
                 tensors[key.replace(_COMPILED_PART, "")] = value
         return tensors
 
@@ -57,7 +59,7 @@ class ScriptModule:
         own = self._module.state_dict()
         for key in own:
             name = key.replace(_COMPILED_PART, "")
-            if name in weights:
+            if name in weights and key not in self._local_keys:
                 own[key] = weights[name]
         self._module.load_state_dict(own)
 
@@ -69,6 +71,10 @@ class ScriptModule:
         yield
         for module, is_training in modes:
             module.training = is_training
+
+    def copy_statistics(self) -> dict[str, Tensor]:
+        tensors = self.tensors()
+        return {name: tensors[name].detach().to("cpu", torch.float32, copy=True) for name in self.statistics}
 
     def frozen_sums(self) -> dict[str, str]:
         """Return a cheap checksum of each frozen parameter. It is a text, because NaN differs from itself."""
@@ -97,6 +103,16 @@ def _unwrap(module: nn.Module) -> nn.Module:
             module = module.get_submodule("_orig_mod")
         else:
             return module
+
+
+def _find_local_keys(root: nn.Module) -> set[str]:
+    """Return the state dict's keys that are neither sent, compared nor loaded."""
+    keys: set[str] = set()
+    for path, module in root.named_modules(remove_duplicate=False):
+        if isinstance(module, _Loss):  # its class weights come from the site's data
+            buffers = module.named_buffers(path, recurse=False, remove_duplicate=False)
+            keys.update(key for key, _ in buffers)
+    return keys
 
 
 def _can_be_averaged(buffer: Tensor) -> bool:

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import shutil
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Privacy
 from appliance.site.order_source import SCRIPT_EPOCHS_KEY
+from appliance.site.pytorch.federated_loop import DEFAULT_CHECKPOINTS
 from p2pfl_node import federate
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.one_site_study import OneSiteStudy
@@ -219,3 +221,28 @@ def test_site_without_the_name_of_a_study_is_refused(monkeypatch):
 def test_evaluate_must_name_its_metrics(result):
     with pytest.raises(OperatorError, match="evaluate"):
         list(federate(nn.Linear(1, 1), lambda: result, **SAMPLES))
+
+
+def join_with(study, first, model, keep=()):
+    """Let ``first`` be the initial model of a study that ``model`` then trains."""
+    next(federate(first, lambda: {"loss": 1}, **SAMPLES, **study.arguments))
+    shutil.rmtree(DEFAULT_CHECKPOINTS)
+    return federate(model, lambda: {"loss": 1}, keep=keep, **SAMPLES, **study.arguments)
+
+
+def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(tmp_path, caplog):
+    def build(value):
+        model = nn.ModuleDict({"norm": nn.BatchNorm1d(2), "loss": nn.CrossEntropyLoss(torch.full((2,), value))})
+        model.norm.running_mean.fill_(value)
+        model.register_buffer("mean", torch.tensor(value))
+        model.register_buffer("common", torch.tensor(0.1, dtype=torch.float64))
+        return model
+
+    model = build(2.0)
+    with OneSiteStudy(tmp_path, [1, 2]).running() as study:
+        for _ in join_with(study, build(1.0), model):
+            model.norm(torch.rand(3, 2))
+
+    assert model.loss.weight.tolist() == [2, 2]
+    assert not any(b"loss.weight" in content for content in study.models.values())
+    assert [record.args for record in caplog.records] == [("mean",)]
