@@ -55,9 +55,12 @@ class LightningHooks:
 
 def _validate(trainer: Any) -> dict[str, Any]:
     """Return what the validation loop logs. ``trainer.validate`` can't run inside ``trainer.fit``."""
+    callbacks = trainer.callbacks
+    trainer.callbacks = [callback for callback in callbacks if not _swaps_weights(callback)]
     trainer.validating = True
     results = trainer.fit_loop.epoch_loop.val_loop.run()
     trainer.training = True
+    trainer.callbacks = callbacks
 
     metrics = {}
     for loader_metrics in results:
@@ -68,6 +71,11 @@ def _validate(trainer: Any) -> dict[str, Any]:
             "validation_step"
         )
     return metrics
+
+
+def _swaps_weights(callback: object) -> bool:
+    """Return whether a callback would validate the site's own average instead of the global model."""
+    return any(base.__name__ == "WeightAveraging" for base in type(callback).__mro__)
 
 
 def _set_sampler_epoch(loader: Any, epoch: int) -> None:

@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from appliance.common.errors import OperatorError
+from appliance.site.work import Work
 from p2pfl_node import declare_operators, federate_trainer
 from tests.unit.site.one_site_study import OneSiteStudy
 
@@ -141,3 +142,20 @@ def test_trainer_that_stops_early_is_an_error(tmp_path):
 def test_other_object_is_refused():
     with pytest.raises(OperatorError, match="federate"):
         federate_trainer(Network(), train_samples=1, val_samples=1)
+
+
+def test_metrics_are_those_of_the_global_model_despite_weight_averaging(tmp_path, monkeypatch):
+    losses = []
+    submit = Work.submit
+
+    def record(work, weights, **arguments):
+        losses.append(arguments["metrics"]["val_loss"])
+        return submit(work, weights, **arguments)
+
+    monkeypatch.setattr(Work, "submit", record)
+    averaging = importlib.import_module("lightning.pytorch.callbacks").WeightAveraging()
+    for name, callbacks in {"plain": [], "averaged": [averaging]}.items():
+        with OneSiteStudy(tmp_path / name, [1]).running() as study:
+            train(lightning_trainer, 1, study, callbacks=callbacks)
+
+    assert losses[:3] == losses[3:]
