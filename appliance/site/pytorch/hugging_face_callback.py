@@ -11,6 +11,20 @@ _METRIC_PREFIX = "eval_"
 _TIMING_SUFFIXES = ("_runtime", "_per_second", "_time")
 
 
+class _StepCount:
+    """The trainer's count of steps, by which it evaluates and saves, as an object to keep."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def state_dict(self) -> dict[str, int]:
+        return {"global_step": self._trainer.state.global_step}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._trainer.state.global_step = state["global_step"]
+        self._trainer._globalstep_last_logged = state["global_step"]  # the logged loss is a mean since this step
+
+
 class HuggingFaceHooks:
     def __init__(self, trainer: Any, epochs: TrainerEpochs) -> None:
         if trainer.args.max_steps > 0:
@@ -32,7 +46,7 @@ class HuggingFaceHooks:
     def on_train_begin(self, _args: Any, state: Any, _control: Any, *, train_dataloader: Any, **_: Any) -> None:
         trainer = self._trainer
         state.num_train_epochs = self._epochs.total
-        objects = [trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler]
+        objects = [trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler, _StepCount(trainer)]
         self._epochs.start(trainer.model, self._evaluate, objects)
 
         # The trainer shuffles by its own count of epochs, which begins again after a restart.
@@ -48,7 +62,19 @@ class HuggingFaceHooks:
             return
 
         self._epoch = epoch
+        state.epoch = float(epoch)
         state.max_steps = state.global_step + (self._epochs.total - epoch) * self._steps_per_epoch
+
+    def on_step_end(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.max_steps == sys.maxsize:
+            state.epoch = self._epoch + 1.0
+            control.should_evaluate = False
+            control.should_save = False
+            return
+
+        # The trainer has just computed the epoch from its own count.
+        fraction_done = state.epoch % 1 or 1.0
+        state.epoch = self._epoch + fraction_done
 
     def on_epoch_end(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
         if state.max_steps == sys.maxsize:

@@ -71,15 +71,15 @@ def lightning_trainer(network, epochs, package="lightning.pytorch", **settings):
     return trainer, lambda: trainer.fit(Module(), *loaders)
 
 
-def hugging_face_trainer(network, epochs, **settings):
+def hugging_face_trainer(network, epochs, strategy="epoch", **settings):
     transformers = importlib.import_module("transformers")
     arguments = transformers.TrainingArguments(
         "output",
         num_train_epochs=epochs,
         learning_rate=0.1,
         per_device_train_batch_size=4,
-        eval_strategy="epoch",
-        save_strategy="epoch",
+        eval_strategy=strategy,
+        save_strategy=strategy,
         load_best_model_at_end=True,
         report_to="none",
         **settings,
@@ -159,3 +159,22 @@ def test_metrics_are_those_of_the_global_model_despite_weight_averaging(tmp_path
             train(lightning_trainer, 1, study, callbacks=callbacks)
 
     assert losses[:3] == losses[3:]
+
+
+def test_hugging_face_counts_on_after_a_restart_and_ignores_the_step_after_the_end(tmp_path, script_directory):
+    trainers = []
+
+    def create_trainer(network, epochs):
+        trainer, fit = hugging_face_trainer(network, epochs, "steps", eval_steps=1, save_steps=1)
+        trainers.append(trainer)
+        return trainer, fit
+
+    with OneSiteStudy(tmp_path, [1, 2]).running() as study:
+        with pytest.raises(KilledError):
+            train(create_trainer, 2, study, fatal_step=3)
+        train(create_trainer, 2, study)
+
+    evaluations = [entry for entry in trainers[-1].state.log_history if "eval_loss" in entry]
+    epochs = {entry["step"]: entry["epoch"] for entry in evaluations if entry["step"] > 3}
+    assert epochs == pytest.approx({4: 4 / 3, 5: 5 / 3, 6: 2})
+    assert max(path.name for path in script_directory.glob("output/checkpoint-*")) == "checkpoint-6"
