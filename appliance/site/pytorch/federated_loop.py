@@ -118,6 +118,7 @@ class FederatedLoop:
         self._train_samples = to_count("train_samples", train_samples)
         self._val_samples = to_count("val_samples", val_samples)
         self._kept = KeptObjects(keep)
+        self._model_copies = self._module.find_copies(keep)
         self._ranks = Ranks()
         self._checkpoints = Path(os.environ.get(CHECKPOINTS_VARIABLE) or DEFAULT_CHECKPOINTS).absolute()
 
@@ -212,6 +213,8 @@ class FederatedLoop:
         if saved and max(saved) != self._state_round:
             store.restore(max(saved))
             self._state_round = max(saved)
+        if not saved:
+            self._initialize_model_copies()
         if not step.epochs:
             return
 
@@ -229,6 +232,12 @@ class FederatedLoop:
                 missed,
                 latest,
             )
+
+    def _initialize_model_copies(self) -> None:
+        """Let a moving average begin with the global model, instead of this site's random weights."""
+        self.load_global_model()  # also without copies, because all ranks must take part
+        for copy in self._model_copies:
+            copy.load(self._module.state_dict())
 
     def _evaluate(self) -> Mapping[str, Any]:
         # The number of evaluations varies with pauses, so they must not change the batches that training draws.

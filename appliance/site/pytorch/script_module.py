@@ -1,7 +1,7 @@
 """A script's ``nn.Module``: which of its tensors the sites exchange, and under which names."""
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -63,6 +63,20 @@ class ScriptModule:
                 own[key] = weights[name]
         self._module.load_state_dict(own)
 
+    def find_copies(self, objects: Iterable[object]) -> list["ScriptModule"]:
+        """Return the modules in ``objects``, and their submodules, that equal this one in type and values."""
+        copies = []
+        for each in objects:
+            if not isinstance(each, nn.Module):
+                continue
+            for module in each.modules():
+                if module is self._module or type(module) is not type(self._module):
+                    continue
+                candidate = ScriptModule(module)
+                if _are_equal(candidate.tensors(), self.tensors()):
+                    copies.append(candidate)
+        return copies
+
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
         """Switch to evaluation mode, so that BatchNorm does not learn from the validation set."""
@@ -113,6 +127,13 @@ def _find_local_keys(root: nn.Module) -> set[str]:
             buffers = module.named_buffers(path, recurse=False, remove_duplicate=False)
             keys.update(key for key, _ in buffers)
     return keys
+
+
+def _are_equal(tensors: Mapping[str, Tensor], others: Mapping[str, Tensor]) -> bool:
+    if tensors.keys() != others.keys():
+        return False
+    dense = [name for name, tensor in tensors.items() if tensor.layout is torch.strided]
+    return all(tensors[name].cpu().equal(others[name].cpu()) for name in dense)
 
 
 def _can_be_averaged(buffer: Tensor) -> bool:

@@ -1,6 +1,7 @@
 """``federate``, against the node's side of the site API."""
 
 import contextlib
+import copy
 import random
 import shutil
 
@@ -246,3 +247,15 @@ def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(t
     assert model.loss.weight.tolist() == [2, 2]
     assert not any(b"loss.weight" in content for content in study.models.values())
     assert [record.args for record in caplog.records] == [("mean",)]
+
+
+def test_kept_copies_of_the_model_begin_with_the_global_model(tmp_path):
+    first, model, other = nn.Linear(2, 2), nn.Linear(2, 2), nn.Linear(2, 2)
+    copied, average = copy.deepcopy(model), AveragedModel(model)
+    with OneSiteStudy(tmp_path, [1, 1, 2]).running() as study:
+        for _ in join_with(study, first, model, keep=[copied, average, other]):
+            model.weight.data += 1
+
+    assert copied.weight.equal(first.weight)
+    assert average.module.weight.equal(first.weight)
+    assert not other.weight.equal(first.weight)
