@@ -1,6 +1,7 @@
 """The files of ``model export --format peft``, which ``PeftModel.from_pretrained`` loads."""
 
 import json
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ import msgspec
 
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays
 from appliance.common.errors import OperatorError
+from appliance.site.order_source import SCRIPT_EPOCHS_KEY
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
@@ -21,6 +23,10 @@ def program_adapter(model: bytes, config_file: Path | None) -> tuple[dict[str, A
     config = _read_config(model, config_file)
 
     arrays = network_arrays(model)
+    is_from_federate = SCRIPT_EPOCHS_KEY in read_metadata(model)
+    if is_from_federate and config["peft_type"] == "LORA":
+        arrays = {_to_peft_name(name): array for name, array in arrays.items()}
+
     for name in arrays:
         # PEFT would skip such a tensor, and predict with an untrained adapter.
         if not _is_peft_name(name):
@@ -51,6 +57,14 @@ def _read_config(model: bytes, config_file: Path | None) -> dict[str, Any]:
             f"with LoraConfig.save_pretrained(DIR), and add --adapter-config DIR/{CONFIG_FILE}"
         )
     return config
+
+
+def _to_peft_name(name: str) -> str:
+    """Return the name in a LoRA adapter's file for a key of a module's state dict."""
+    name = re.sub(r"^.*?\b(?=base_model\.model\.)", "", name, count=1)  # a LightningModule holds the PeftModel
+    name = name.replace(".modules_to_save.default.", ".")
+    name = name.replace(".lora_magnitude_vector.default.weight", ".lora_magnitude_vector")
+    return re.sub(r"(\.lora_\w+)\.default\b", r"\1", name)
 
 
 def _is_peft_name(name: str) -> bool:

@@ -192,7 +192,7 @@ class FederatedLoop:
                 initial=self._module.state_dict(),
                 statistics=self._module.statistics,
                 frozen=self._module.frozen,
-                metadata={SCRIPT_EPOCHS_KEY: str(script_epochs)},
+                metadata={SCRIPT_EPOCHS_KEY: str(script_epochs), **self._module.adapter_metadata()},
                 until_finished=True,
             )
             for work in works:

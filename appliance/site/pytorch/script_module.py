@@ -1,7 +1,9 @@
 """A script's ``nn.Module``: which of its tensors the sites exchange, and under which names."""
 
 import contextlib
+import json
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,6 +14,8 @@ from appliance.common.errors import OperatorError
 
 _COMPILED_PART = "_orig_mod."
 """What ``torch.compile`` inserts into a state dict's keys."""
+_ADAPTER_CONFIG_KEY = "adapter_config"
+"""Where ``model export --format peft`` looks in a model's metadata."""
 
 
 class ScriptModule:
@@ -62,6 +66,18 @@ class ScriptModule:
             if name in weights and key not in self._local_keys:
                 own[key] = weights[name]
         self._module.load_state_dict(own)
+
+    def adapter_metadata(self) -> dict[str, str]:
+        """Return the metadata that records the configuration of the module's PEFT adapter, if it has exactly one."""
+        peft_models: list[Any] = []
+        for module in self._module.modules():
+            if any(base.__name__ == "PeftModel" for base in type(module).__mro__):
+                peft_models.append(module)
+        if len(peft_models) != 1 or list(peft_models[0].peft_config) != ["default"]:
+            return {}
+
+        config = peft_models[0].peft_config["default"].to_dict()
+        return {_ADAPTER_CONFIG_KEY: json.dumps(_public_config(config), default=str)}
 
     def find_copies(self, objects: Iterable[object]) -> list["ScriptModule"]:
         """Return the modules in ``objects``, and their submodules, that equal this one in type and values."""
@@ -127,6 +143,21 @@ def _find_local_keys(root: nn.Module) -> set[str]:
             buffers = module.named_buffers(path, recurse=False, remove_duplicate=False)
             keys.update(key for key, _ in buffers)
     return keys
+
+
+def _public_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a PEFT configuration for JSON, without the settings that may hold this site's paths."""
+    public: dict[str, Any] = {}
+    for key, value in config.items():
+        if str(key).endswith(("_path", "_file")):
+            public[key] = None
+        elif isinstance(value, Mapping):
+            public[key] = _public_config(value)
+        elif isinstance(value, set):
+            public[key] = sorted(value)
+        else:
+            public[key] = value
+    return public
 
 
 def _are_equal(tensors: Mapping[str, Tensor], others: Mapping[str, Tensor]) -> bool:
