@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from appliance.jobs.model.adapter_files import adapter_files, program_adapter
+from appliance.site.pytorch.script_module import ScriptModule
 from p2pfl_node import declare_operators, federate
 from tests.unit.site.one_site_study import OneSiteStudy
 
@@ -49,3 +50,13 @@ def test_exported_adapter_predicts_like_the_trained_model(tmp_path, peft, is_nes
 
     torch.testing.assert_close(loaded.eval()(inputs), model.eval()(inputs))
     assert b"private/base" not in study.models[0]
+
+
+def test_sites_may_differ_in_the_head_that_peft_has_replaced(peft):
+    base = build_base()
+    ours = ScriptModule(add_adapter(peft, base))
+    base[2].reset_parameters()
+    theirs = ScriptModule(add_adapter(peft, base))
+
+    assert ours.frozen
+    torch.testing.assert_close(ours.frozen, theirs.frozen)
