@@ -79,7 +79,12 @@ def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any]) -> None:
 
     for key, value in state.items():
         present = target.get(key)
-        if isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
+        if key not in target and isinstance(value, dict) and getattr(target, "default_factory", None):
+            present = target[key]  # only the factory knows the type of an inner dictionary
+
+        if isinstance(present, dict) and isinstance(value, dict):
+            _load_dictionary(present, value)
+        elif isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
             present.data = value.to(present.device)  # other objects may refer to this tensor
         else:
             target[key] = value

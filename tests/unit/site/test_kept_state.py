@@ -1,6 +1,6 @@
 """The state of optimizers and schedulers survives the disk exactly, without pickle."""
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 
 import numpy as np
 import pytest
@@ -102,3 +102,16 @@ def test_dense_tensor_keeps_its_memory_layout():
 
     torch.testing.assert_close(decoded, tensors, rtol=0, atol=0)
     assert decoded[0].stride() == channels_last.stride()
+
+
+def test_nested_dictionaries_keep_their_types_after_a_restart(tmp_path):
+    def build():
+        return {"history": defaultdict(lambda: defaultdict(list))}
+
+    before, after = build(), build()
+    before["history"]["train"]["loss"].append(1)
+    KeptStateStore(tmp_path, KeptObjects([before])).save(1)
+    KeptStateStore(tmp_path, KeptObjects([after])).restore(1)
+
+    after["history"]["train"]["accuracy"].append(2)
+    assert after == {"history": {"train": {"loss": [1], "accuracy": [2]}}}
