@@ -142,6 +142,7 @@ class FederatedLoop:
         script_epochs = len(epochs or ())
         numbering = epochs or range(1)
         store = None
+        has_trained = False
         for step in self._steps(membership, script_epochs):
             directory = self._checkpoints / f"{step.run}-{self._ranks.rank}-of-{self._ranks.size}"
             store = KeptStateStore(directory, self._kept)
@@ -153,6 +154,9 @@ class FederatedLoop:
             if not step.epochs:
                 self._submit(metrics)
                 continue
+            if not has_trained and step.round > 1:
+                self._warn_if_nothing_is_kept(step)
+            has_trained = True
             for index in self._train(store, step, metrics):
                 yield numbering.start + index * numbering.step
 
@@ -231,6 +235,14 @@ class FederatedLoop:
                 step.round,
                 missed,
                 latest,
+            )
+
+    def _warn_if_nothing_is_kept(self, step: _Step) -> None:
+        if self._kept.is_empty and self._ranks.rank == 0:
+            log.warning(
+                "the script starts in round %d, and keep is empty, so its optimizer, its schedule and its variables "
+                "begin anew; list in keep whatever must continue",
+                step.round,
             )
 
     def _initialize_model_copies(self) -> None:

@@ -147,6 +147,14 @@ def test_site_that_missed_rounds_gets_the_studys_epoch_its_own_state_and_a_warni
     assert [record.args for record in caplog.records] == [(4, 2, 1)]
 
 
+@pytest.mark.parametrize(("rounds", "warnings"), [([1, 2, 3], []), ([3, 4], [(3,)])])
+def test_script_that_keeps_nothing_warns_if_it_starts_in_a_later_round(tmp_path, caplog, rounds, warnings):
+    with OneSiteStudy(tmp_path, rounds).running() as study:
+        list(federate(nn.Linear(2, 2), lambda: {"loss": 1.0}, train_samples=20, val_samples=20, **study.arguments))
+
+    assert [record.args for record in caplog.records] == warnings
+
+
 @pytest.mark.parametrize(("asked", "expected", "warnings"), [(range(1, 11), [1, 2], [(2, 10)]), (None, [0, 1], [])])
 def test_study_sets_the_number_of_epochs_and_warns_of_another(tmp_path, caplog, asked, expected, warnings):
     with OneSiteStudy(tmp_path, [1, 2]).running() as study:
