@@ -25,7 +25,7 @@ def load_scans(root, split):
     scans = [{"name": str(image), "image": image, "label": directory / "labels" / image.name} for image in images]
 
     steps = [
-        transforms.LoadImaged(KEYS, ensure_channel_initial=True),
+        transforms.LoadImaged(KEYS, ensure_channel_first=True),
         transforms.ScaleIntensityRanged("image", a_min=0, a_max=100, b_min=0, b_max=1),
     ]
     if split == "training":
