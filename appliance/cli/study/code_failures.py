@@ -13,7 +13,7 @@ from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyView
 
 REPEATED_AFTER_S = 1.5 * FAILURE_RETRY_S
-"""A site is missing only while it waits to retry. After a single failure, that takes ``FAILURE_RETRY_S``."""
+"""Only this site's failures can be counted. The others get this long, in which they begin their retry."""
 _MAX_POLL_GAP_S = 2.0
 _SITE_EXCEPTIONS = frozenset(
     {
@@ -67,10 +67,11 @@ class CodeFailureTimer:
         for site in failing.intersection(view.absent_sites("task")):
             self._failed_s[site] += elapsed_s
 
-        if not sites or failing != sites:
+        has_retried = status.failed_attempts.get(view.name, 0) > 1
+        if not sites or failing != sites or not has_retried:
             return
         if all(self._failed_s[site] > REPEATED_AFTER_S for site in sites):
-            raise OperatorError(_describe_failure(status, view, sites))
+            raise OperatorError(_describe_failure(status, view))
 
 
 def _has_code_failure(status: Status, view: StudyView, site: NodeName) -> bool:
@@ -103,19 +104,14 @@ def _find_own_fault(status: Status) -> ProblemView | None:
     return None
 
 
-def _describe_failure(status: Status, view: StudyView, sites: set[NodeName]) -> str:
+def _describe_failure(status: Status, view: StudyView) -> str:
     sentences = [f"the code of the study {view.name} has failed repeatedly at every site."]
 
-    fault = _find_own_fault(status)
-    if fault is None:
-        site = min(sites)
-        sentences.append(f"At {site}, it raised {status.nodes[site].code_failures.get(view.name)}.")
-        sentences.append("The traceback is in the log of that site's trainer.")
-    else:
+    if fault := _find_own_fault(status):
         sentences.append(fault.what)
         if "the traceback is in" not in fault.what:  # only a program has its own log
             command = f" ({fault.command})" if fault.command else ""
-            sentences.append(f"The traceback is in the trainer's log{command}.")
+            sentences.append(f"See the trainer's log{command}.")
 
     sentences.append(with_config(f"The sites retry until you stop it: p2pfl-node study stop {view.name}"))
     return " ".join(sentences)

@@ -45,6 +45,7 @@ class SiteTrainer(Protocol):
     round_study: StudyName | None
     lacks_sandbox: bool
     problems: tuple[SiteProblem, ...]
+    failed_attempts: dict[StudyName, int]
     readiness: Readiness
     scripts: ScriptReports
 

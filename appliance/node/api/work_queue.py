@@ -100,6 +100,7 @@ class WorkQueue:
         self.info = SiteInfo()
         self.code: StudyCode | None = None
         self.problems: tuple[SiteProblem, ...] = ()
+        self.failed_attempts: dict[StudyName, int] = {}
         self.readiness = Readiness()
         self.program_data: dict[Digest, DataReport] = {}
         self.scripts = ScriptReports(clock)
@@ -470,6 +471,11 @@ class WorkQueue:
         shares_code_failures = study.task.bundle and not study.privacy.epsilon
         if has_failed and shares_code_failures:
             failure = assignment.code_failure
+
+        earlier_failures = self.failed_attempts.pop(study.name, 0)
+        is_same_start = any(each.study == study.name and each.started_at == order.started_at for each in self.problems)
+        if has_failed:
+            self.failed_attempts[study.name] = earlier_failures + 1 if is_same_start else 1
 
         problems = [problem for problem in self.problems if problem.study != study.name]
         if kind:

@@ -7,7 +7,6 @@ from appliance.cli.study import code_failures
 from appliance.cli.study import wait as study_wait
 from appliance.cli.study.code_failures import CodeFailureTimer
 from appliance.common.errors import OperatorError
-from appliance.federation.rounds.participant_state import FAILURE_RETRY_S
 from appliance.node.status.diagnostics import diagnose
 from appliance.node.status.study_views import _with_data_problems
 from appliance.sdk.views.studies import SiteView
@@ -18,10 +17,10 @@ from tests.unit.cli.study.test_wait import ScriptedApi
 MESSAGE = "KeyError: 2 (train.py, line 11); the traceback is in /state/program-output.log"
 
 
-def failing(nodes=NODES, exception="KeyError in train.py, line 11", message=MESSAGE, kind="other", state=None):
+def failing(nodes=NODES, exception="KeyError in train.py, line 11", message=MESSAGE, kind="other"):
     status = healthy()
     view = replace(status.studies[0], left_s=28.0)
-    sites = {**view.sites, **dict.fromkeys(nodes, state or SiteView.missing("task"))}
+    sites = {**view.sites, **dict.fromkeys(nodes, SiteView.missing("task"))}
     failures = {view.name: exception} if exception else {}
     views = dict(status.nodes)
     for node in nodes:
@@ -29,6 +28,7 @@ def failing(nodes=NODES, exception="KeyError in train.py, line 11", message=MESS
 
     view = _with_data_problems(replace(view, sites=sites), views)
     status = replace(status, sites=sites, nodes=views, studies=[view], fault_areas=["training"])
+    status = replace(status, failed_attempts={view.name: 2})
     return diagnose(status, [error_fault("training", message)])
 
 
@@ -62,11 +62,10 @@ def test_wait_ends_with_the_place_of_the_traceback(monkeypatch):
     ids=["bundle", "installed code", "exit", "segmentation fault"],
 )
 def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
-    first_failure = status, FAILURE_RETRY_S
-    retry = failing(state=SiteView("training")), 100
-    observe(first_failure, retry)
+    failure_and_retry = replace(status, failed_attempts={status.studies[0].name: 1}), 100
+    observe(failure_and_retry)
     with pytest.raises(OperatorError):
-        observe(first_failure, retry, (status, FAILURE_RETRY_S))
+        observe(failure_and_retry, (status, 1))
 
 
 @pytest.mark.parametrize(
