@@ -56,7 +56,7 @@ class KeptObjects:
             if isinstance(each, torch.Generator):
                 each.set_state(state)
             elif isinstance(each, dict):
-                _load_dictionary(each, state)
+                _load_dictionary(each, state, loaded=set())
             elif each is not None:
                 each.load_state_dict(state)
         _set_random_state(random_state)
@@ -73,7 +73,8 @@ class KeptObjects:
         return states
 
 
-def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any]) -> None:
+def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any], loaded: set[int]) -> None:
+    """``loaded`` has the IDs of the values that are restored in place. Entries that begin as one object may differ."""
     for key in target.keys() - state.keys():
         del target[key]
 
@@ -82,9 +83,13 @@ def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any]) -> None:
         if key not in target and isinstance(value, dict) and getattr(target, "default_factory", None):
             present = target[key]  # only the factory knows the type of an inner dictionary
 
-        if isinstance(present, dict) and isinstance(value, dict):
-            _load_dictionary(present, value)
+        if id(present) in loaded:
+            target[key] = value
+        elif isinstance(present, dict) and isinstance(value, dict):
+            loaded.add(id(present))
+            _load_dictionary(present, value, loaded)
         elif isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
+            loaded.add(id(present))
             present.data = value.to(present.device)  # other objects may refer to this tensor
         else:
             target[key] = value

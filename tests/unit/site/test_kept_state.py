@@ -115,3 +115,12 @@ def test_nested_dictionaries_keep_their_types_after_a_restart(tmp_path):
 
     after["history"]["train"]["accuracy"].append(2)
     assert after == {"history": {"train": {"loss": [1], "accuracy": [2]}}}
+
+
+@pytest.mark.parametrize("wrap", [lambda loss: {"loss": loss}, torch.tensor])
+def test_entries_that_begin_as_one_object_get_their_own_values(tmp_path, wrap):
+    before = {"best": wrap(1), "last": wrap(2)}
+    after = dict.fromkeys(before, wrap(0))
+    KeptStateStore(tmp_path, KeptObjects([before])).save(1)
+    KeptStateStore(tmp_path, KeptObjects([after])).restore(1)
+    assert after == before
