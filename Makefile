@@ -26,7 +26,6 @@ INSTALL := PIP_USE_PEP517=1 $(BIN)/python -m pip install --quiet --prefer-binary
 RUNTIME := $(VENV)/.runtime
 READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
-UPSTREAM := $(VENV)/upstream
 END_TO_END := tests/end_to_end
 # The marks that test-slow selects. test-release selects the rest.
 MARKS := not release and not nightly
@@ -120,6 +119,9 @@ $(RUNTIME): pyproject.toml constraints.txt
 	$(PYTHON) -m venv --clear $(VENV)
 	$(INSTALL) $(if $(filter cpu,$(TORCH)),--extra-index-url $(CPU_INDEX)) torch
 	$(INSTALL) --editable .
+	@# The metadata of raftos pins libraries of 2016, about which pip would complain in every later installation.
+	$(INSTALL) --no-deps raftos==0.2.6
+	@rm -r $(VENV)/lib/python3*/site-packages/raftos-*.dist-info
 	@touch $@
 
 # The tests import few of these libraries' modules.
@@ -163,16 +165,12 @@ $(ACTIONLINT):
 lint-workflow: $(ACTIONLINT)
 	$(ACTIONLINT)
 
-# The optional raftos engine, for the one test that runs it. It is not a dependency, so it is installed separately.
-$(UPSTREAM)/raftos: | $(READY)
-	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6
-
 test: lint-quick
 	$(call pytest,quick) $(TWO_WORKERS) -m "not slow" $(QUICK)
 
 # Tests that only compute would starve the trainers of real clusters, so they run first. The tests of one file may share
 # a cluster. Each run follows also after a failure.
-test-slow: $(READY) $(UPSTREAM)/raftos setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS))
+test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS))
 	status=0; \
 	$(call pytest,slow) -n 2 --dist loadfile -m "slow and $(MARKS)" --ignore $(END_TO_END) || status=1; \
 	$(call pytest,end-to-end) -n 2 --dist loadgroup -m "slow and not alone and $(MARKS)" $(END_TO_END) --ignore $(END_TO_END)/system || status=1; \

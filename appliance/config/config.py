@@ -265,6 +265,11 @@ def _validate_raftos(config: Config, reject: _Reject) -> None:
         reject("cluster.join", "is true, but the raftos engine does not support adding nodes")
     if config.cluster.file is not None:
         reject("cluster.file", "needs the built-in consensus engine: raftos signs nothing")
+    if len(config.cluster.members) == 1:
+        reject("cluster.members", "has one node, but raftos elects a leader only among two or more")
+    for name, member in config.cluster.members.items():
+        if not re.fullmatch(r"[0-9]+(\.[0-9]+){3}", member.host):
+            reject(f"cluster.members.{name}.host", f"is {member.host}, but raftos needs an IPv4 address")
     if config.consensus.raftos_secret is None:
         reject("consensus.raftos_secret", "is missing: raftos needs a file of 32 random bytes, the same on all nodes")
 

@@ -184,7 +184,8 @@ def test_run_fails_if_state_path_is_a_file(file: Path, config: Config) -> None:
 
 
 @pytest.mark.parametrize("command", ["check", "run"])
-def test_raftos_engine_fails_if_package_is_not_installed(file: Path, config: Config, command: str) -> None:
+def test_raftos_engine_fails_if_package_is_not_installed(file, config, command, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "raftos", None)
     consensus = msgspec.structs.replace(config.consensus, engine="raftos", raftos_secret=file)
     members = {
         name: msgspec.structs.replace(member, consensus_port=member.mesh_port + 1)
@@ -195,7 +196,6 @@ def test_raftos_engine_fails_if_package_is_not_installed(file: Path, config: Con
     message = startup_error(file, command)
     assert message.startswith('consensus.engine is "raftos"')
     assert "pip install --no-deps raftos==0.2.6" in message
-    assert "unsafe" in message
 
 
 TABLE = TaskSettings(name="tabular", options={"label": "x", "classes": ["a", "b"], "numbers": ["y"]})

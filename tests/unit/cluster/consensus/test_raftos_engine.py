@@ -22,6 +22,7 @@ def test_first_entry_of_term_is_not_applied_as_data(written: str) -> None:
     engine: Any = RaftosEngine.__new__(RaftosEngine)
     engine._report_role_change = lambda: None
     engine._turns = Counter()
+    engine._parts = []
     engine._node = SimpleNamespace(state=SimpleNamespace(log=_Log({1: {"term": 1}})))
     engine._state_machine = SimpleNamespace(on_committed=applied.extend)
     engine._apply({written: base64.b64encode(b"node0").decode()})
