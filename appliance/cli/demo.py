@@ -9,11 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 from rich.console import Console
 
-from appliance.cli.init import ImageSource
+from appliance.cli.init import ImageSource, engine_option
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import program_command
+from appliance.cluster.consensus.raftos_shim import require_raftos
 from appliance.common.errors import OperatorError
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster, exit_on_interrupt
@@ -21,6 +23,7 @@ from appliance.local.demo.display import ConsoleDisplay, table_one, table_two
 from appliance.local.demo.interactive import run_interactive as stay_up
 from appliance.local.demo.scenario import DemoScenario, demo_plan
 from appliance.node.membership.cluster_init import create_cluster
+from appliance.protocol.settings import Consensus, EngineName
 
 MIN_NODES = 3
 LOG_LINES_ON_FAILURE = 8
@@ -49,12 +52,27 @@ LOG_LINES_ON_FAILURE = 8
 )
 @click.option("--data", type=ImageSource(), default="digits", show_default=True, help="The data to train on.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep the cluster and its logs in this new directory.")
-def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Path | None], keep: Path | None) -> None:
+@engine_option
+def demo(
+    *,
+    story: str,
+    stay: bool,
+    nodes: int,
+    rounds: int,
+    data: tuple[str, Path | None],
+    keep: Path | None,
+    engine: EngineName,
+) -> None:
     """Start a local cluster, kill its leader (SIGKILL) in mid-round, and show that no work is lost.
 
     The nodes are real processes on loopback, with TLS, consensus and training. Exits with 0 only if every step
     succeeds.
     """
+    if engine == "raftos":
+        if story != "kill":
+            raise click.UsageError("--engine applies only to --story kill")
+        require_raftos()
+
     console = Console()
     _, mnist_path = data
     with _working_directory(keep) as folder, exit_on_interrupt():
@@ -65,7 +83,9 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
             _run_survival_demo(console, folder, is_kept=keep is not None)
             return
 
-        files = create_cluster(folder / "cluster", demo_plan(nodes, mnist_path, interactive=stay))
+        plan = demo_plan(nodes, mnist_path, interactive=stay)
+        plan = replace(plan, consensus=Consensus(engine=engine))
+        files = create_cluster(folder / "cluster", plan)
         with LocalCluster.running(files) as cluster:
             if stay:
                 _run_interactive(console, cluster)

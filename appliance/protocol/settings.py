@@ -136,11 +136,14 @@ def join_host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+EngineName = Literal["p2pfl", "raftos"]
+
+
 class Consensus(Section, frozen=True):
     """The consensus engine and its election timing. The defaults suit a LAN.
 
     Attributes:
-        engine: ``p2pfl`` is the built-in engine. ``raftos`` is the upstream package: unsafe, and installed separately.
+        engine: ``p2pfl`` is the built-in engine. ``raftos`` is the library of that name, which trusts every member.
         heartbeat_interval_s: the time between two heartbeats of the leader.
         election_timeout_s: a follower campaigns after a random time without heartbeats, between this and twice this.
         period_s: the time after which a leader resigns, so that leadership rotates (24 h in Behera et al.).
@@ -148,7 +151,7 @@ class Consensus(Section, frozen=True):
             all nodes, and must be readable by its owner only.
     """
 
-    engine: Literal["p2pfl", "raftos"] = "p2pfl"
+    engine: EngineName = "p2pfl"
     heartbeat_interval_s: Positive = 0.1
     election_timeout_s: Positive = 0.5
     period_s: Positive = 86_400.0
