@@ -1,6 +1,6 @@
 """Full-disk handling: the node pauses, reports the reason to every API request, and restarts once there is space.
 
-The process does not exit. systemd would restart it every few seconds and then give up, requiring a manual start.
+The process does not exit. systemd would restart it every few seconds, and ``status`` could not name the cause.
 """
 
 import asyncio

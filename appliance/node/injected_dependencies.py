@@ -30,6 +30,7 @@ from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.updates import UpdateStore
 from appliance.node.api.site_server import serve_site_api
+from appliance.node.hung_disk import probe_disk
 from appliance.protocol.settings import Member
 from appliance.protocol.study import Study
 
@@ -89,6 +90,7 @@ class Environment:
     worker: Callable[[str], Worker] = WorkerThread
     trainer: TrainerFactory = serve_site_api
     keys: Callable[[int, int, Suite], KeyPool] = key_pool.RsaKeyPool
+    probe_disk: Callable[[Path], None] = field(default=probe_disk)
     clock: Clock = system_clock
     wall: WallClock = wall_clock
     random: Random = field(default_factory=SystemRandom)

@@ -315,6 +315,11 @@ class Raft:
         if self._lease.is_held_by(message.term, leader):
             self._maybe_send_prepare(leader, message)
 
+    def step_down(self, now: Monotonic) -> None:
+        """Stop leading at once, without a transfer. Does nothing on a node that does not lead."""
+        if self._leader_state is not None:
+            self._roles.become_follower(now)
+
     def revoke_lease(self) -> None:
         """Stop honouring the lease of a leader that makes no progress: grant votes to others despite its heartbeats.
 

@@ -51,6 +51,15 @@ SITE_DOWN = Problem(
     remedy="{cause}Start {node}. If it is running, its status shows the peers it cannot reach.",
     service_command=_START_COMMAND,
 )
+SITE_SILENT = SITE_DOWN._replace(
+    remedy="{node} is connected, but sends no consensus message, as when its disk hangs. Check its status.",
+    command=STATUS_COMMAND,
+    service_command="",
+)
+SITE_SILENT_RAFTOS = SITE_SILENT._replace(
+    remedy="{node} is connected, but no consensus message arrives. Check its status, its disk, its UDP port "
+    "(consensus_port) and its consensus.raftos_secret."
+)
 SITE_CUT_OFF = Problem(
     kind="site-down",
     message="{leader} cannot reach {node}, but {local} can.",

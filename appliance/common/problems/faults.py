@@ -1,6 +1,6 @@
 """The faults of the node itself. Each has an area, which names the affected component, and the kind ``fault-AREA``."""
 
-from appliance.common.problems import CHECK_COMMAND, Problem
+from appliance.common.problems import CHECK_COMMAND, STATUS_COMMAND, Problem
 from appliance.common.problems.cluster import ABSENCES
 
 KIND_PREFIX = "fault-"
@@ -105,6 +105,12 @@ TRAINING_MEMORY = _error_fault(
     remedy="Export fewer rows or columns, or give the trainer of {node} more memory and restart it.",
     service_command="systemctl edit p2pfl-trainer",
 )
+HUNG_DISK = _error_fault(
+    area="disk",
+    remedy="Check that disk, and the kernel's log. {node} takes part again as soon as the write returns.",
+    command="dmesg",
+    line="the disk of {directory} does not complete a small write, so this node counts as down",
+)
 SUSPECT_DATA = Problem(
     kind="fault-data",
     message="The data of {node} may be wrong. {findings}",
@@ -138,6 +144,12 @@ ENTRY_REJECTED = _error_fault(
     remedy="If too few members sign, they elect a new leader. If this recurs, check the leader's log.",
     line="this node is not signing entry {index} from leader {leader}: {reason}",
 )
+NOT_COMMITTING = _error_fault(
+    area="commit",
+    remedy="Too few members have accepted it, so nothing advances. Check the status and the log of each node.",
+    command=STATUS_COMMAND,
+    line="the consensus log does not commit entry {index}",
+)._replace(on="each node")
 LOST_ENTRIES = _fault_with_advice(
     area="log of {node}",
     finding="it was rolled back from entry {previous} to entry {current}",

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from appliance.common.absence_reasons import format_any_of, format_names
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, NodeName, StudyName
+from appliance.common.problems import Problem
 from appliance.common.problems import cluster as table
 from appliance.common.problems import faults as fault_table
 from appliance.common.problems.studies import CODE_FAILED
@@ -48,7 +49,7 @@ EXPIRY_KINDS = frozenset({"certificate", "authority", fault_table.SHARED_CRL_EXP
 STARTUP_GRACE_S = 60.0
 """Time allowed after startup for the nodes to connect to each other."""
 
-_ABSENCE_FAULT_AREAS = frozenset({"training", "state", "trainer", "task"})
+_ABSENCE_FAULT_AREAS = frozenset({"training", "state", "trainer", "task", "disk"})
 """A fault in one of these areas is reported instead of this site's absence."""
 
 
@@ -140,8 +141,8 @@ def _consensus_problems(status: Status) -> Iterator[ProblemView]:
     """Yield the reason why this node has no leader, unless an election has only just begun."""
     if status.leader is not None:
         return
-    if "members" in status.fault_areas:
-        return  # a membership fault is reported separately and explains the missing leader
+    if "members" in status.fault_areas or "disk" in status.fault_areas:
+        return  # that fault is reported separately, and explains the missing leader
 
     count = count_quorum(status)
     # The messages count the other voters, without this node.
@@ -225,6 +226,13 @@ def _relay_problems(status: Status) -> Iterator[ProblemView]:
             yield report(table.FEW_RELAYS, node=node, local=status.node, relays=relays, fail=fail)
 
 
+def _down_problem(status: Status, node: NodeName) -> Problem:
+    route = status.network.routes.get(node)
+    if route is None or route.kind == "none":
+        return table.SITE_DOWN
+    return table.SITE_SILENT_RAFTOS if status.engine == "raftos" else table.SITE_SILENT
+
+
 def _site_problems(status: Status) -> Iterator[ProblemView]:
     """Yield a problem for each site with an unplanned absence that no other problem explains."""
     blocking = blocking_sites(status)
@@ -246,7 +254,7 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
         elif site.absence != "down":
             problem = table.ABSENCES.get(site.absence, table.SITE_MISSING)
         elif node in down_peers(status):
-            problem = table.SITE_PATH_FAILS if node in failures else table.SITE_DOWN
+            problem = table.SITE_PATH_FAILS if node in failures else _down_problem(status, node)
         elif status.leader in (None, status.node):
             continue  # it has recovered, but no leader has announced that yet
         else:

@@ -1,7 +1,9 @@
-"""Detects hung threads, for the systemd watchdog, and overdue rounds, for replacing a stalled leader. Does no I/O.
+"""Detects a hung disk, hung threads, and overdue rounds, for replacing a stalled leader. Does no I/O.
 
 Time outside the sites' training hours does not make a round overdue.
 """
+
+import math
 
 from appliance.common.ids import Monotonic
 from appliance.node.status.cluster_health import spare_sites
@@ -9,26 +11,35 @@ from appliance.node.status.formatting import explain_idle
 from appliance.protocol.settings import Rounds
 from appliance.sdk.views.status import PLANNED_ABSENCE, Status
 
+DISK_HANG_TIMEOUT_S = 12.0
+"""A node whose small write takes this long counts as down. With ``CongestionGrace``, another leads within 20 s."""
 CONSENSUS_HANG_TIMEOUT_S = 60.0
-"""The consensus loop wakes on every heartbeat, so it is silent for this long only if a disk write hangs."""
+"""If the consensus loop stands still for this long although the disk responds, systemd's watchdog restarts the node."""
 AGGREGATOR_HANG_TIMEOUT_S = 120.0
 """An aggregator job that runs this long counts as hung. Jobs normally take seconds at most."""
 
 
 class HangDetector:
-    """Detects a hang: a progress counter that has not changed for ``timeout_s``."""
+    """Detects a hang: a progress counter that has not changed for ``timeout_s``.
 
-    def __init__(self, timeout_s: float, now: Monotonic) -> None:
+    The time between two observations counts up to ``max_gap_s``. Beyond that, the whole process may have been paused.
+    """
+
+    def __init__(self, timeout_s: float, now: Monotonic, max_gap_s: float = math.inf) -> None:
         self._timeout_s = timeout_s
-        self._progressed_at = now
+        self._max_gap_s = max_gap_s
+        self._observed_at = now
+        self._stalled_s = 0.0
         self._count = -1
 
     def is_progressing(self, count: int, now: Monotonic) -> bool:
         """Record the counter's current value; return False if it has not changed within the timeout."""
+        self._stalled_s += min(now - self._observed_at, self._max_gap_s)
+        self._observed_at = now
         if count != self._count:
-            self._progressed_at = now
+            self._stalled_s = 0.0
             self._count = count
-        return now - self._progressed_at < self._timeout_s
+        return self._stalled_s < self._timeout_s
 
 
 class StallTimer:

@@ -32,7 +32,7 @@ from appliance.trainer.loading.task_code import code_digest
 from tests.simulated.virtual.disk import Disk, Disks
 from tests.simulated.virtual.durability import DurabilityChecker
 from tests.simulated.virtual.invariants import Invariants
-from tests.simulated.virtual.loop import VirtualLoop
+from tests.simulated.virtual.loop import VirtualLoop, disk_is_hung
 from tests.simulated.virtual.modexp import fast_modexp
 from tests.simulated.virtual.network import Network, VirtualMesh
 from tests.simulated.virtual.node_process import LogLine, VirtualProcess, current_process
@@ -71,6 +71,7 @@ class Cluster:
     Attributes:
         skew: the offset of each node's wall clock from the true time.
         full_disks: the nodes whose disks are full.
+        hung_until: for each node whose disk hangs, the time at which it responds again.
         processes: the running nodes.
         batches: the mini-batches per epoch, for nodes that do not use ``BATCHES``.
         state_dirs: the state directory with which each node starts next.
@@ -118,6 +119,7 @@ class Cluster:
         self.bugs: list[BaseException] = []
         self.disks = Disks()
         self.full_disks: set[NodeName] = set()
+        self.hung_until: dict[NodeName, float] = {}
         self.observer = Observer(training_s, self.bugs, self.failed_writers)
         self.invariants = Invariants(self)
         self._clock_origin = _next_monday(), loop.time()
@@ -135,10 +137,11 @@ class Cluster:
                 name,
                 config,
                 Random(self.random.getrandbits(64)),
-                Disk(name, config.state, functools.partial(self.kill, name), self.full_disks),
+                Disk(name, config.state, functools.partial(self.kill, name), self.full_disks, self.hung_until),
             )
             self.disks.disks.append(process.disk)
             process.context.run(current_process.set, process)
+            process.context.run(disk_is_hung.set, lambda disk=process.disk: disk.is_hung)
             process.task = self.loop.create_task(self._run_node(process), name=name, context=process.context)
 
     def kill(self, name: NodeName) -> None:
@@ -200,6 +203,7 @@ class Cluster:
                     batches=self.batches.get(process.name, BATCHES),
                 ),
                 keys=functools.partial(FixedKeyPool, taken=self._keys),
+                probe_disk=lambda _: None,
                 clock=lambda: Monotonic(self.loop.time()),
                 wall=wall,
                 has_approval_file=approvals.is_approved_by_operator,
@@ -397,6 +401,7 @@ async def running(folder: Path, *, start: bool = True, **settings: Any) -> Async
                 yield cluster
                 cluster.check()
             finally:
+                cluster.hung_until.clear()
                 tasks = asyncio.all_tasks() - {asyncio.current_task()}
                 for task in tasks:
                     task.cancel()

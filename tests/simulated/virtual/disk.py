@@ -1,9 +1,10 @@
 """Counts the writes of virtual nodes, and injects a write error or a crash at a chosen write."""
 
+import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -19,15 +20,22 @@ class Disk:
         writes: the number of write points passed so far.
         crash_at: the write point at which ``crash`` is called, which preserves the disk's content at that moment.
         full: the nodes whose writes all fail with ENOSPC.
+        hung_until: for each node whose disk hangs, the virtual time at which it responds again.
     """
 
     name: NodeName
     folder: Path
     crash: Callable[[], None]
     full: Collection[NodeName] = ()
+    hung_until: Mapping[NodeName, float] = field(default_factory=dict)
     writes: int = 0
     crash_at: int | None = None
     dead: bool = False
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether the node's threads make no progress. A write on the event loop can't be held."""
+        return not self.dead and asyncio.get_running_loop().time() < self.hung_until.get(self.name, 0.0)
 
     def write(self) -> None:
         """Pass a write point: before a write, or after a sync or rename. Raises OSError to inject a fault."""

@@ -4,7 +4,12 @@ import asyncio
 import functools
 import selectors
 from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
 from typing import Any, TypeVar
+
+HUNG_POLL_S = 0.25
+disk_is_hung: ContextVar[Callable[[], bool]] = ContextVar("disk_is_hung", default=bool)
+"""Tells whether the current node's disk hangs."""
 
 T = TypeVar("T")
 
@@ -24,7 +29,7 @@ class _JumpingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Advances time only when idle. Executor jobs run synchronously."""
+    """Advances time only when idle. Executor jobs run synchronously, unless their node's disk hangs."""
 
     def __init__(self) -> None:
         self.now = START_TIME
@@ -37,11 +42,20 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, executor: Any, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         done: asyncio.Future[T] = self.create_future()
+        self._run_job(done, functools.partial(func, *args))
+        return done
+
+    def _run_job(self, done: asyncio.Future[T], job: Callable[[], T]) -> None:
+        if done.cancelled():
+            return
+        if disk_is_hung.get()():
+            self.call_later(HUNG_POLL_S, self._run_job, done, job)
+            return
+
         try:
-            done.set_result(func(*args))
+            done.set_result(job())
         except Exception as error:
             done.set_exception(error)
-        return done
 
 
 def run_on_virtual_time(work: Coroutine[Any, Any, T]) -> T:

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import (
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from appliance.cluster.crypto.envelope.keys import REPLY_SECRET_BYTES, PrivateKey, Suite, build_private_key
+from tests.simulated.virtual.loop import HUNG_POLL_S, disk_is_hung
 
 T = TypeVar("T")
 
@@ -149,7 +150,9 @@ class VirtualWorker:
     def _do(self) -> None:
         if self._closed:
             return
-        if self._may_wait:
+        if disk_is_hung.get()():
+            self._loop.call_later(HUNG_POLL_S, self._do)
+        elif self._may_wait:
             self._job = _Job(self._jobs[0], self._loop)
             self._job.ended.add_done_callback(self._done)
             self._job.resume()

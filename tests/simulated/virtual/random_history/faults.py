@@ -117,6 +117,18 @@ async def _fill_disk(cluster: Cluster, random: Random) -> str:
     return f"the disk of {name} is full"
 
 
+async def _hang_disk(cluster: Cluster, random: Random) -> str:
+    """Hang a disk for less or more than the node tolerates. The next faults meet either phase."""
+    name = _pick_node(cluster, random)
+    if name is None:
+        return NOTHING
+    hang_s = random.choice((5.0, 25.0, 40.0))
+    cluster.hung_until[name] = cluster.loop.time() + hang_s
+    cluster.note(f"=== the disk of {name} hangs")
+    await cluster.run(random.uniform(0, hang_s))
+    return f"the disk of {name} hangs for {hang_s:g} s in all"
+
+
 async def _free_disks(cluster: Cluster, random: Random) -> str:
     cluster.full_disks.clear()
     return "all disks have free space"
@@ -204,6 +216,7 @@ FAULTS: dict[str, Fault] = {
     "spoil the network": _degrade_network,
     "slow a link": _slow_link,
     "fill a disk": _fill_disk,
+    "hang a disk": _hang_disk,
     "free the disks": _free_disks,
     "set a clock": _skew_clock,
     "set a clock by years": _skew_clock_by_years,
@@ -219,6 +232,7 @@ REPAIRS = frozenset({"restart", "heal", "free the disks"})
 
 async def clear_all_faults(cluster: Cluster) -> None:
     """Undo all faults, and wait for all operator requests."""
+    await cluster.until(lambda: cluster.loop.time() >= max(cluster.hung_until.values(), default=0.0))
     cluster.network.heal()
     cluster.network.delay_s = (0.001, 0.003)
     cluster.full_disks.clear()
