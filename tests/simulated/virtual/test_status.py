@@ -155,3 +155,18 @@ async def test_event_history_is_shown_on_all_nodes(tmp_path: Path) -> None:
             events = [event.text for event in cluster[node].history()]
             assert events[-2:] == [f"{name} pauses the study {study.study.name}", f"{other} is down."]
             assert f"{leader} leads term {cluster[node].status().term}" in events
+
+
+@on_virtual_time
+async def test_status_is_not_healthy_while_the_log_does_not_commit(tmp_path, monkeypatch):
+    async with running(tmp_path, nodes=4) as cluster:
+        await cluster.wait_for_round(1)
+        leader = await cluster.wait_for_leader()
+        with monkeypatch.context() as patch:
+            for name in cluster.up.keys() - {leader}:
+                patch.setattr(cluster[name]._services.consensus._raft, "_maybe_send_prepare", lambda *_: None)
+            await cluster.until(lambda: "commit" in cluster[leader].status().fault_areas, within_s=20.0)
+            assert all("healthy" not in node.status().verdict for node in cluster.up.values())
+
+        await cluster.run_rounds(2)
+        assert not cluster.faults()
