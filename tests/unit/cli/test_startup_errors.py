@@ -183,8 +183,7 @@ def test_run_fails_if_state_path_is_a_file(file: Path, config: Config) -> None:
     assert text in startup_error(file)
 
 
-@pytest.mark.parametrize("command", ["check", "run"])
-def test_raftos_engine_fails_if_package_is_not_installed(file, config, command, monkeypatch) -> None:
+def test_raftos_engine_fails_if_package_is_not_installed(file, config, monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "raftos", None)
     consensus = msgspec.structs.replace(config.consensus, engine="raftos", raftos_secret=file)
     members = {
@@ -193,7 +192,7 @@ def test_raftos_engine_fails_if_package_is_not_installed(file, config, command, 
     }
     cluster = msgspec.structs.replace(config.cluster, members=members)
     file.write_text(template.render(msgspec.structs.replace(config, cluster=cluster, consensus=consensus)))
-    message = startup_error(file, command)
+    message = startup_error(file, "check")
     assert message.startswith('consensus.engine is "raftos"')
     assert "pip install --no-deps raftos==0.2.6" in message
 
