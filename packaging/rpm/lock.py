@@ -1,6 +1,6 @@
 """Writes core-3.11.lock and trainer-3.11.lock, which pin the packages that the RPMs bundle by version and SHA-256.
 
-Versions come from constraints.txt. build-3.11.lock pins the tools that build the two packages without wheels.
+Versions come from constraints.txt. build-3.11.lock pins the tools that build the packages without wheels.
 
 Usage: python packaging/rpm/lock.py [--python 3.12]   (``make lock`` calls it)
 """
@@ -25,6 +25,8 @@ TRAINER_ONLY = {"dp-accounting", "pillow", "pyarrow", "python-calamine", "scipy"
 """Dependencies that the daemon and most commands don't need."""
 TRAINER_EXTRAS = ("onnx", "reports")
 """The extras that the trainer's package includes, because pip can't add them to an installed node."""
+RAFTOS = "raftos==0.2.6"
+"""The optional consensus engine. It pins obsolete dependencies that the node does not use, so they are left out."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 """PyTorch's own index. PyPI has only the CUDA build, which pulls in 3 GB of other packages."""
 
@@ -39,6 +41,7 @@ def main() -> None:
     # The extra only guides pip in a user's environment, so the packages don't bundle it.
     dependencies["torch"] = dependencies["torch"].replace("[opt-einsum]", "")
     core = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - TRAINER_ONLY))
+    core |= {_lock_line(item) for item in _resolve("--no-deps", RAFTOS)}
     _write("core", python, core)
     build = _lock_lines(python, ["setuptools"])
     _write("build", python, build)
@@ -70,7 +73,11 @@ def _lock_lines(python: str, requirements: Iterable[str]) -> set[str]:
     for wanted in filter(None, ([] if kept else pytorch, [name for name in names if name not in pytorch])):
         with tempfile.TemporaryDirectory() as unused:
             resolved += _resolve("--no-deps", "--python-version", python, "--target", unused, *platforms, *wanted)
-    return kept | {f"{item['name']}=={item['version']} --hash=sha256:{item['sha256']}" for item in resolved}
+    return kept | {_lock_line(item) for item in resolved}
+
+
+def _lock_line(item: dict[str, str]) -> str:
+    return f"{item['name']}=={item['version']} --hash=sha256:{item['sha256']}"
 
 
 def _resolve(*arguments: str | Path) -> list[dict[str, str]]:

@@ -158,7 +158,8 @@ install -D -m 0644 packaging/selinux/p2pfl_node.pp.bz2 %{buildroot}/usr/share/se
 %check
 # Import from the packaged tree only: -I and -S exclude the build host's packages.
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
-import appliance.node.process, appliance.cli.main, appliance.trainer.datasets.prepare"
+import appliance.node.process, appliance.cli.main, appliance.trainer.datasets.prepare; \
+from appliance.cluster.consensus.raftos_shim import import_raftos; import_raftos()"
 %if %{with_trainer}
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
 import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table; \

@@ -66,6 +66,7 @@ LICENCES = {
     "protobuf": "BSD-3-Clause",
     # Its metadata has only its own licence. LICENSE.txt lists those of the linked libraries.
     "pyarrow": "Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND BSL-1.0 AND MIT AND Zlib AND ZPL-2.1",
+    "raftos": "MIT",
     "rich": "MIT",
     "safetensors": "Apache-2.0",
     # As for pyarrow: these come from the licences in its source tree.
