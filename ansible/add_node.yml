@@ -2,6 +2,8 @@
 # leader add them. No other node restarts.
 - name: Provision all machines, including the new ones
   ansible.builtin.import_playbook: site.yml
+  vars:
+    p2pfl_node_is_adding: true
 
 - name: Add the new nodes
   hosts: p2pfl_node

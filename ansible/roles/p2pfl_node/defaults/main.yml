@@ -1,6 +1,7 @@
 # Documented, along with the required variables, in meta/argument_specs.yml: ansible-doc --type role p2pfl_node
 p2pfl_node_address: "{{ ansible_host | default(inventory_hostname) }}"
 p2pfl_node_mesh_port: 7000
+p2pfl_node_engine: p2pfl
 p2pfl_node_join: false
 p2pfl_node_settings: {}
 p2pfl_node_data: {digits: {source: digits}}

@@ -24,6 +24,13 @@ argument_specs:
         type: int
         default: 7000
         description: The TCP port at which the other nodes reach this one, such as 443. Set it in the inventory, before the first run.
+      p2pfl_node_engine:
+        type: str
+        choices: [p2pfl, raftos]
+        default: p2pfl
+        description:
+          - The consensus engine. Set it for the whole group, before the first run.
+          - With C(raftos), the role creates the shared secret and opens UDP port 7001 to the peers. The members can't change.
       p2pfl_node_join:
         type: bool
         default: false

@@ -1,6 +1,9 @@
 - name: Check that the node has no trust anchor of its own
   ansible.builtin.import_tasks: shared_ca.yml
 
+- name: Check the consensus engine
+  ansible.builtin.import_tasks: engine.yml
+
 - name: Run preflight checks
   ansible.builtin.import_tasks: preflight.yml
 
@@ -22,6 +25,10 @@
 
 - name: Provision the key and certificate
   ansible.builtin.import_tasks: certificates.yml
+
+- name: Provision the secret of the raftos engine
+  when: p2pfl_node_uses_raftos | bool and 'raftos_secret' not in p2pfl_node_own_consensus
+  ansible.builtin.include_tasks: raftos_secret.yml
 
 - name: Configure the node
   ansible.builtin.import_tasks: configure.yml

@@ -5,6 +5,9 @@
     that: p2pfl_node_gone in groups.p2pfl_node
     fail_msg: "{{ p2pfl_node_gone }} is not in the group p2pfl_node of the inventory"
 
+- name: Check that the members can change
+  ansible.builtin.import_tasks: changeable_members.yml
+
 - name: Check that the control machine has the cluster's CA
   ansible.builtin.import_tasks: authority.yml
   ignore_unreachable: true

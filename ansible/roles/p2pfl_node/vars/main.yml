@@ -12,6 +12,13 @@ p2pfl_node_authority: "{{ p2pfl_node_control_folder | expanduser }}/ca"
 p2pfl_node_requests: "{{ p2pfl_node_control_folder | expanduser }}/requests"
 p2pfl_node_backups: "{{ p2pfl_node_control_folder | expanduser }}/backups"
 
+p2pfl_node_own_consensus: "{{ p2pfl_node_settings.consensus | default({}) }}"
+p2pfl_node_uses_raftos: "{{ 'raftos' in [p2pfl_node_engine, p2pfl_node_own_consensus.engine | default('')] }}"
+p2pfl_node_raftos_port: 7001
+p2pfl_node_raftos_secret: "{{ p2pfl_node_own_consensus.raftos_secret | default(p2pfl_node_pki ~ '/raftos.secret') }}"
+p2pfl_node_engine_settings: >-
+  {{ {'consensus': {'engine': 'raftos', 'raftos_secret': p2pfl_node_raftos_secret}} if p2pfl_node_uses_raftos | bool else {} }}
+
 p2pfl_node_joiners: >-
   {{ groups.p2pfl_node | map('extract', hostvars) | selectattr('p2pfl_node_join', 'defined')
      | selectattr('p2pfl_node_join') | map(attribute='inventory_hostname') }}
@@ -29,7 +36,7 @@ p2pfl_node_addresses: >-
 p2pfl_node_peer_addresses: >-
   {{ p2pfl_node_addresses | dict2items | rejectattr('key', 'equalto', inventory_hostname) | map(attribute='value') }}
 
-p2pfl_node_rules: >-
+p2pfl_node_tcp_rules: >-
   {%- set found = [] -%}
   {%- for address in p2pfl_node_peer_addresses -%}
   {%- set family = 'ipv6' if ':' in address else 'ipv4' -%}
@@ -37,7 +44,9 @@ p2pfl_node_rules: >-
                            ~ '" port port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp" accept') -%}
   {%- endfor -%}
   {{ found }}
-# The UDP rules that this role created for release 0.1. The raftos engine still needs them, created manually.
-p2pfl_node_former_rules: >-
-  {{ [] if (p2pfl_node_settings.consensus | default({})).engine | default('') == 'raftos' else
-     p2pfl_node_rules | map('replace', 'port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp"', 'port="7001" protocol="udp"') }}
+p2pfl_node_udp_rules: >-
+  {{ p2pfl_node_tcp_rules | map('replace', 'port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp"',
+                                'port="' ~ p2pfl_node_raftos_port ~ '" protocol="udp"') }}
+p2pfl_node_rules: "{{ p2pfl_node_tcp_rules + (p2pfl_node_udp_rules if p2pfl_node_uses_raftos | bool else []) }}"
+# For release 0.1, this role created the UDP rules with either engine.
+p2pfl_node_former_rules: "{{ [] if p2pfl_node_uses_raftos | bool else p2pfl_node_udp_rules }}"
