@@ -33,6 +33,10 @@
 - name: Configure the node
   ansible.builtin.import_tasks: configure.yml
 
+- name: Label the ports for SELinux
+  when: ansible_facts.selinux.status == 'enabled' and ansible_facts.selinux.type == 'targeted'
+  ansible.builtin.include_tasks: selinux_ports.yml
+
 - name: Open the firewall to the members
   ansible.builtin.import_tasks: firewall.yml
 

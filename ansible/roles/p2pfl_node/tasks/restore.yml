@@ -77,6 +77,10 @@
   register: p2pfl_node_labels
   changed_when: p2pfl_node_labels.stdout != ''
 
+- name: Label the ports for SELinux
+  when: ansible_facts.selinux.status == 'enabled' and ansible_facts.selinux.type == 'targeted'
+  ansible.builtin.include_tasks: selinux_ports.yml
+
 - name: Open the firewall to the members
   ansible.builtin.import_tasks: firewall.yml
 
