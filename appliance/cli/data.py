@@ -19,6 +19,7 @@ from appliance.drafting.descriptions.data_job import DescribeJob
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
+from appliance.readiness.access_job import AccessJob
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.registry import task_type
@@ -29,6 +30,7 @@ from appliance.task_types.registry import task_type
     commands=[list_datasets, publish, withdraw],
     sections=[
         Section(title="Look at the data (analysts)", names=["describe", "list", "statistics"]),
+        Section(title="Check the access to the data (administrators)", names=["check"]),
         Section(title="Describe a table to the other sites (data stewards)", names=["publish", "withdraw"]),
     ],
 )
@@ -66,6 +68,24 @@ def describe(file: Path, name: str | None) -> None:
     for warning in content.warnings:
         line = warning_line(escape_unprintable(warning))
         click.echo(wrap_warning(line))
+
+
+@data.command(
+    short_help="Check that the trainer can open the datasets.",
+    examples={"Check all datasets of node.toml": "sudo p2pfl-node data check"},
+)
+@config_option
+def check(file: Path) -> None:
+    """Check that the trainer can open the files of each dataset, without reading them.
+
+    For root on an installed node, this has the user, the mounts and the SELinux domain of the trainer service.
+    For anyone else, it has the caller's own permissions. In a directory, it tries up to 1000 files.
+    """
+    config = load(file)
+    site = LocalSite(file=file, config=config)
+    if problems := run_job(AccessJob(dict(config.data)), site):
+        raise OperatorError("\n".join(problems))
+    click.echo(f"{'The trainer' if site.drops_root else 'Your user'} can open all datasets.")
 
 
 def _select_table(config: Config, file: Path, name: str | None) -> Data:

@@ -21,21 +21,11 @@
     group: root
     mode: "0644"
     validate: p2pfl-node check --config %s
+  register: p2pfl_node_written
 
-- name: Check that the trainer can read the data
-  ansible.builtin.command:
-    argv: [runuser, -u, p2pfl-trainer, --, test, -r, "{{ item }}"]
-  loop: "{{ p2pfl_node_data.values() | selectattr('path', 'defined') | map(attribute='path') }}"
-  check_mode: false
-  changed_when: false
-  register: p2pfl_node_readable
-  failed_when: false
-
-- name: Fail if the trainer can't read the data
-  ansible.builtin.assert:
-    quiet: true
-    that: item.rc == 0
-    fail_msg: The user p2pfl-trainer can't read {{ item.item }}; make that user its owner, with mode 0600
-  loop: "{{ p2pfl_node_readable.results }}"
-  loop_control:
-    label: "{{ item.item }}"
+- name: Check that the trainer can open the data
+  when:
+    - p2pfl_node_data.values() | selectattr('path', 'defined') | length > 0
+      or p2pfl_node_data.values() | selectattr('links', 'defined') | length > 0
+    - not (ansible_check_mode and p2pfl_node_written.changed)
+  ansible.builtin.include_tasks: data_access.yml
