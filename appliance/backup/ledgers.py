@@ -45,7 +45,10 @@ def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]
             if not surviving_record.is_outdated(path.stem):
                 current.append(path.stem)
         else:
-            merged = {**surviving_entries, **backup_entries}
+            merged = dict(surviving_entries)
+            for digest, entry in backup_entries.items():
+                if digest not in merged or not merged[digest].covers(entry):
+                    merged[digest] = entry
         write_atomically(restored / path.name, encode_entries(merged))
 
     exhausted: _Exhausted = {}
@@ -68,6 +71,11 @@ def _is_ahead(surviving: _Entries, backup: _Entries) -> bool:
     """
     if not backup or surviving == backup:
         return False
+    return covers(surviving, backup)
+
+
+def covers(surviving: _Entries, backup: _Entries) -> bool:
+    """Return whether a surviving ledger has spent at least what the backup's has, on every study."""
     return all(digest in surviving and surviving[digest].covers(entry) for digest, entry in backup.items())
 
 

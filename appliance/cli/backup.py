@@ -16,6 +16,7 @@ from appliance.backup.archive import Manifest, open_archive
 from appliance.backup.contents import find_workspaces
 from appliance.backup.creation import create_backup
 from appliance.backup.file_access import acting_as_owner
+from appliance.backup.ledger_archive import restore_ledgers
 from appliance.backup.restoration import Outcome, Restoration
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.model_options import check_overwrite
@@ -119,16 +120,29 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
 @click.argument("source", metavar="[FILE]", type=_FILE_OR_PIPE, required=False)
 @click.option("--state", metavar="DIR", type=FILE, help="Confirm an unusual state directory that the backup names.")
 @_trainer_option
+@click.option("--ledgers", "is_ledgers", is_flag=True, help="FILE has only privacy ledgers, from the Ansible backup.")
 @click.option("--reconcile", is_flag=True, help="Update restored or reverted privacy ledgers from the cluster.")
 @click.option("--yes", is_flag=True, help="With --reconcile: do not ask for confirmation.")
 def restore(
-    file: Path, source: str | None, state: Path | None, trainer_folder: Path | None, *, reconcile: bool, yes: bool
+    file: Path,
+    source: str | None,
+    state: Path | None,
+    trainer_folder: Path | None,
+    *,
+    is_ledgers: bool,
+    reconcile: bool,
+    yes: bool,
 ) -> None:
     """Restore the backup FILE. Stop the node and its trainer first.
 
     Replaced files are moved aside. The node then rejoins by itself. It takes part in no study with privacy.epsilon
     until you have run restore --reconcile. With - as FILE, the backup comes from standard input.
     """
+    if is_ledgers:
+        if source is None or reconcile or state:
+            raise click.UsageError("--ledgers needs FILE, and excludes --reconcile and --state")
+        _restore_ledgers(Path(source), trainer_folder or TRAINER_SERVICE_DIR)
+        return
     if reconcile and source is None:
         _reconcile(file, trainer_folder, is_confirmed=yes)
         return
@@ -144,6 +158,17 @@ def restore(
         outcome = restoration.run(wall_clock().timestamp())
     for line in _describe(archive.manifest, outcome, file):
         _say(line)
+
+
+def _restore_ledgers(archive: Path, trainer: Path) -> None:
+    is_merged, is_outdated = restore_ledgers(archive, trainer, wall_clock().timestamp())
+    if is_merged:
+        _say("Merged the backup's privacy ledgers with this machine's.")
+    else:
+        _say("Kept this machine's privacy ledgers, which cover the backup's.")
+    if is_outdated:
+        _say("The trainer refuses studies with privacy.epsilon until you run, on the restored node:")
+        _say(RECONCILE_COMMAND)
 
 
 def _binary_stream(stream: TextIO | None, name: str) -> IO[bytes]:

@@ -38,10 +38,10 @@
 
 - name: Archive while all nodes are stopped
   block:
-    - name: Stop the node
-      ansible.builtin.systemd_service:
-        name: p2pfl-node
-        state: stopped
+    # Naming the trainer waits until it has stopped, too.
+    - name: Stop the node and its trainer # noqa: command-instead-of-module
+      ansible.builtin.command: systemctl stop p2pfl-node p2pfl-trainer
+      changed_when: true
 
     - name: Archive configuration, keys and state
       community.general.archive:
@@ -51,23 +51,42 @@
         dest: "{{ p2pfl_node_folder.path }}/node.tar.gz"
         owner: "{{ p2pfl_node_user.stdout }}"
         mode: "0600"
+
+    # A separate archive, because an earlier restore.yml would unpack it over newer ledgers. The trainer's user reads
+    # them, because a study's code may have left links there.
+    - name: Archive the privacy ledgers
+      ansible.builtin.shell:
+        cmd: |
+          set -e
+          umask 077
+          archive={{ p2pfl_node_folder.path | quote }}/ledgers.tar.gz
+          runuser -u p2pfl-trainer -- sh -ec '
+            cd /var/lib/p2pfl-trainer
+            if test -e privacy; then tar -czhf - --hard-dereference privacy; else tar -czf - -T /dev/null; fi' >"$archive"
+          chown {{ p2pfl_node_user.stdout | quote }} "$archive"
+        chdir: /
+      changed_when: true
   always:
     - name: Start the node
       ansible.builtin.systemd_service:
         name: p2pfl-node
         state: started
 
-- name: Fetch the archive
+- name: Fetch the archives
   ansible.builtin.fetch:
-    src: "{{ p2pfl_node_folder.path }}/node.tar.gz"
-    dest: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"
+    src: "{{ p2pfl_node_folder.path }}/{{ item.there }}"
+    dest: "{{ item.here }}"
     flat: true
+  loop: &archives
+    - {there: node.tar.gz, here: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"}
+    - {there: ledgers.tar.gz, here: "{{ p2pfl_node_ledger_archive }}"}
   become: false
 
-- name: Restrict the fetched archive to its owner
+- name: Restrict the fetched archives to their owner
   ansible.builtin.file:
-    path: "{{ p2pfl_node_backup }}/{{ inventory_hostname }}.tar.gz"
+    path: "{{ item.here }}"
     mode: "0600"
+  loop: *archives
   delegate_to: localhost
   become: false
 

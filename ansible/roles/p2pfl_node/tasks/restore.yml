@@ -23,10 +23,34 @@
 - name: Install the package
   ansible.builtin.import_tasks: install.yml
 
-- name: Stop the node
-  ansible.builtin.systemd_service:
-    name: p2pfl-node
-    state: stopped
+- name: List the privacy ledgers in the backup # noqa: command-instead-of-module
+  ansible.builtin.command:
+    argv: [tar, -tzf, "{{ p2pfl_node_ledger_archive }}"]
+  when: p2pfl_node_ledger_archive is exists
+  delegate_to: localhost
+  become: false
+  check_mode: false
+  changed_when: false
+  register: p2pfl_node_ledger_listing
+
+- name: Check that the installed release can restore the ledgers
+  when: p2pfl_node_has_ledgers | bool
+  ansible.builtin.shell: |
+    case $(p2pfl-node restore --help) in *--ledgers*) exit ;; esac
+    echo "Restoring privacy ledgers needs release 0.7 or later, so nothing was restored. Upgrade the packages." >&2
+    echo "If this machine still has its ledgers, you can instead move {{ inventory_hostname }}_ledgers.tar.gz out of the backup." >&2
+    exit 1
+  check_mode: false
+  changed_when: false
+
+# Naming the trainer waits until it has stopped, too.
+- name: Stop the node and its trainer # noqa: command-instead-of-module
+  ansible.builtin.command: systemctl stop p2pfl-node p2pfl-trainer
+  changed_when: true
+
+- name: Restore the privacy ledgers
+  when: p2pfl_node_has_ledgers | bool and not ansible_check_mode
+  ansible.builtin.include_tasks: restore_ledgers.yml
 
 - name: List the existing configuration and state
   ansible.builtin.find:
@@ -101,3 +125,9 @@
 - name: Reapply the CRL
   when: p2pfl_node_authority_list.stat.exists
   ansible.builtin.include_tasks: distribute.yml
+
+- name: Report the state of the privacy ledgers
+  when: p2pfl_node_ledgers is defined or p2pfl_node_ledger_listing is skipped
+  ansible.builtin.debug:
+    msg: >-
+      {{ p2pfl_node_ledgers.stdout | default('This backup has no archive of privacy ledgers, so those on this machine are unchanged.') }}

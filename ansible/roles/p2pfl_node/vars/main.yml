@@ -11,6 +11,9 @@ p2pfl_node_health_attempts: 60
 p2pfl_node_authority: "{{ p2pfl_node_control_folder | expanduser }}/ca"
 p2pfl_node_requests: "{{ p2pfl_node_control_folder | expanduser }}/requests"
 p2pfl_node_backups: "{{ p2pfl_node_control_folder | expanduser }}/backups"
+# No node's name has an underscore.
+p2pfl_node_ledger_archive: "{{ p2pfl_node_backup | expanduser }}/{{ inventory_hostname }}_ledgers.tar.gz"
+p2pfl_node_has_ledgers: "{{ p2pfl_node_ledger_listing.stdout_lines | default([]) | reject('equalto', 'privacy/') | length > 0 }}"
 
 p2pfl_node_own_consensus: "{{ p2pfl_node_settings.consensus | default({}) }}"
 p2pfl_node_uses_raftos: "{{ 'raftos' in [p2pfl_node_engine, p2pfl_node_own_consensus.engine | default('')] }}"
