@@ -23,6 +23,7 @@ ORDER = (
     "test_provisioning",
     "test_failures",
     "test_operations",
+    "test_other_clusters",
     "test_selinux",
 )
 MIN_RAM_FOR_TMPFS = 15 * 2**30

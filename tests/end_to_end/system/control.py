@@ -91,7 +91,7 @@ class Control:
             # A guest has the clock of the machine that hosts it, which need not be synchronised.
             "p2pfl_node_require_time_sync": False,
         }
-        self.settings: dict[str, dict[str, float]] = {}
+        self.settings: dict[str, dict[str, object]] = {}
 
     @property
     def data_dir(self) -> Path:

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.ledger_entry import LedgerEntry, encode_entries
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, Cluster, report, show
 from tests.end_to_end.system.control import Control, host_variables
 from tests.end_to_end.system.guests import Guest, Lab, until
@@ -16,6 +18,7 @@ from tests.unit.analysis.statistics.public_tables import write_sites
 from tests.unit.analysis.statistics.test_textbook_analyses import assert_mayo_model
 
 TABLE = "/var/lib/p2pfl-trainer/pbc.csv"
+LEDGERS = "/var/lib/p2pfl-trainer/privacy"
 
 
 def test_rolling_restart_loses_no_model(control: Control, cluster: Cluster) -> None:
@@ -99,12 +102,25 @@ def _serial(guest: Guest) -> str:
     return guest.run(f"sha256sum {PKI}/node.pem {PKI}/node.key")
 
 
+def _spend(guest: Guest, rounds: int) -> str:
+    """Write the ledger of a dataset that no study here uses, and return its content."""
+    plan = PrivacyPlan(1e-5, 4.0, 1000, 200, rounds=10, steps=1, rate=0.5, noise=6.0)
+    entry = LedgerEntry.new("private", plan).with_charge(rounds)
+    content = encode_entries({f"sha256:{'0' * 64}": entry}).decode()
+    guest.run(
+        f"runuser -u p2pfl-trainer -- sh -c 'mkdir -p {LEDGERS}; cat >{LEDGERS}/visits.json' <<'END'\n{content}\nEND"
+    )
+    return content
+
+
 def test_restore_recovers_cluster_from_backup(control: Control, cluster: Cluster) -> None:
+    newer, lost, earlier = cluster.guests[:3]
+    spent = {guest: _spend(guest, 1) for guest in (newer, lost, earlier)}
     result = control.play("backup.yml")
     backup = next((control.data_dir / "backups").iterdir())
     assert sorted(path.name for path in backup.iterdir()) == [
         "authority.tar.gz",
-        *(f"{guest.name}.tar.gz" for guest in cluster.guests),
+        *(f"{guest.name}{part}.tar.gz" for guest in cluster.guests for part in ("", "_ledgers")),
     ]
     assert {path.stat().st_mode & 0o77 for path in (backup, *backup.iterdir())} == {0}, (
         "only the owner may read backups"
@@ -116,7 +132,17 @@ def test_restore_recovers_cluster_from_backup(control: Control, cluster: Cluster
     cluster.wait_version(before + 3)
     for guest in cluster.guests:
         guest.run(f"systemctl stop p2pfl-node; rm -r {STATE}/* {PKI}/*; touch /etc/p2pfl-node/notes")
+    spent |= {guest: _spend(guest, 5) for guest in (newer, earlier)}
+    lost.run(f"rm -r {LEDGERS}")
+    (backup / f"{earlier.name}_ledgers.tar.gz").unlink()  # as in a backup of release 0.6
     result = control.play("restore.yml", p2pfl_node_backup=str(backup))
+    for guest, content in spent.items():
+        assert guest.run(f"runuser -u p2pfl-trainer -- cat {LEDGERS}/visits.json").strip() == content
+        assert ("restore.record" in guest.run(f"ls {LEDGERS}")) == (guest is lost)
+    output = " ".join(result.output.split())
+    for text in ("Kept this machine's", "restore --reconcile", "no archive of privacy ledgers"):
+        assert text in output.replace("''", "'"), result.output
+    assert "private counts with its entire budget" in lost.run("p2pfl-node restore --reconcile --yes")
     for guest in cluster.guests:
         guest.run("test -f /var/lib/p2pfl-node.before-restore.*/etc/p2pfl-node/notes")
     cluster.wait_leader()
@@ -160,7 +186,7 @@ def test_simultaneous_version_change_takes_backup_and_keeps_models(control: Cont
     kept = set(backups.iterdir())
     result = control.play("rolling_upgrade.yml", p2pfl_node_version=VERSIONS[0], p2pfl_node_at_once="100%")
     assert result.output.count(f"running version {VERSIONS[0]}") == len(cluster.guests)
-    assert [len(list(each.iterdir())) for each in set(backups.iterdir()) - kept] == [len(cluster.guests) + 1]
+    assert [len(list(each.iterdir())) for each in set(backups.iterdir()) - kept] == [2 * len(cluster.guests) + 1]
     cluster.check_no_model_lost(before)
     report(f"rolling_upgrade.yml, all nodes at once: {result.seconds:.1f} s, no model lost")
 

@@ -1,0 +1,150 @@
+"""Clusters that the playbooks provision on new machines with other settings: another port, and the engine raftos."""
+
+import pytest
+
+from tests.end_to_end.system.cluster import CONFIGURATION, PKI, Cluster, report, show
+from tests.end_to_end.system.control import Control
+from tests.end_to_end.system.guests import CONTROL, Guest, Lab, sh, until
+from tests.end_to_end.system.repository import INSTALL_RHEL_STUB
+
+PORT = 7200
+DROP_INS = "/etc/systemd/system/p2pfl-node.service.d"
+DATA = """
+mkdir -p /srv/data/{images/cat,images/dog,files/lost+found,mnist/MNIST/raw}
+cd /srv/data
+touch table.csv images/{cat,dog}/1.png files/1.bin mnist/MNIST/raw/{train,t10k}-{images-idx3,labels-idx1}-ubyte
+chmod -R a+rX .
+chmod 0700 files/lost+found
+install -m 0644 table.csv /home/table.csv
+install -m 0644 table.csv /var/tmp/table.csv
+"""
+DATASETS = {
+    "table": {"source": "table", "path": "/srv/data/table.csv"},
+    "images": {"source": "images", "path": "/srv/data/images"},
+    "files": {"path": "/srv/data/files"},
+    "mnist": {"source": "mnist", "path": "/srv/data/mnist"},
+}
+
+
+def _new_machines(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
+    lab.down()
+    guests = lab.guests[:4]
+    for guest in guests:
+        guest.replace()
+        guest.run(INSTALL_RHEL_STUB)
+    return Control(guests, tmp_path_factory.mktemp("control")), Cluster(guests)
+
+
+def _refusal(control: Control, playbook: str, **variables: str) -> str:
+    refused = control.play_failing(playbook, **variables)
+    assert refused.changed == 0, refused.output
+    return " ".join(refused.output.split())
+
+
+class TestAnotherPort:
+    @pytest.fixture(scope="class")
+    def machines(self, lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
+        return _new_machines(lab, tmp_path_factory)
+
+    def test_cluster_trains_and_adds_a_node(self, machines: tuple[Control, Cluster]) -> None:
+        control, cluster = machines
+        first, *_, joiner = cluster.guests
+        control.variables["p2pfl_node_mesh_port"] = PORT
+        control.hosts[joiner.name]["p2pfl_node_join"] = True
+        first.run(DATA)
+        control.hosts[first.name]["p2pfl_node_data"] |= DATASETS
+
+        result = control.play("add_node.yml")
+        assert "Open the data in the trainer's sandbox" in result.output
+        assert f"{joiner.address}:{PORT}" in first.run("p2pfl-node member list")
+        cluster.wait_version(max(cluster.version(first), 0) + 1)
+        assert first.can_connect(joiner, PORT)
+        assert not first.can_connect(joiner, 7000)
+        report(f"add_node.yml provisions three founders and a fourth node on port {PORT}: {result.seconds:.1f} s")
+
+    def test_site_playbook_fails_for_data_that_trainer_cannot_open(self, machines: tuple[Control, Cluster]) -> None:
+        control, cluster = machines
+        first = cluster.guests[0]
+        first.run(f"cp -p {CONFIGURATION} /root/node.toml")
+        first.run("cd /srv/data; chmod 0600 table.csv images/dog/1.png files/1.bin mnist/MNIST/raw/t10k-labels*")
+        control.hosts[first.name]["p2pfl_node_data"] |= {
+            "home": {"source": "table", "path": "/home/table.csv"},
+            "temporary": {"source": "table", "path": "/var/tmp/table.csv"},  # noqa: S108 - in the guest
+        }
+        refused = control.play_failing("site.yml")
+        first.run(f"cp -p /root/node.toml {CONFIGURATION}; chmod -R a+rX /srv/data")
+
+        output = " ".join(refused.output.split())
+        for text in (*(f"data.{name}: the trainer" for name in DATASETS), "ProtectHome= hides", "PrivateTmp= hides"):
+            assert text in output, refused.output
+
+    def test_node_starts_by_itself_once_its_address_exists(self, machines: tuple[Control, Cluster]) -> None:
+        _, cluster = machines
+        guest = cluster.guests[1]
+        guest.run(f"mkdir -p {DROP_INS}; printf '[Service]\\nRestartSec=0.1\\n' >{DROP_INS}/soon.conf")
+        guest.run("systemctl daemon-reload; systemctl stop p2pfl-node")
+        sh("ip", "-n", guest.name, "address", "delete", f"{guest.address}/24", "dev", "eth0")
+        guest.run("systemctl start --no-block p2pfl-node")
+        until(lambda: int(show(guest, "NRestarts")["NRestarts"]) > 11, "more than ten starts", 180)
+        assert cluster.status(guest) is None
+
+        sh("ip", "-n", guest.name, "address", "add", f"{guest.address}/24", "dev", "eth0")
+        sh("ip", "-n", guest.name, "route", "add", "default", "via", CONTROL)
+        cluster.wait_leader()
+        cluster.wait_version(cluster.version(cluster.guests[0]) + 1)
+        report(f"{guest.name} joined by itself after {show(guest, 'NRestarts')['NRestarts']} restarts")
+        guest.run(f"rm -r {DROP_INS}; systemctl daemon-reload")
+
+    def test_wrong_configuration_shows_in_status_and_journal(self, machines: tuple[Control, Cluster]) -> None:
+        guest = machines[1].guests[1]
+        guest.run(f"printf '[logging]\\nlevell = 1\\n' >>{CONFIGURATION}; systemctl restart --no-block p2pfl-node")
+        report(until(lambda: _failed_status(guest), "the error in systemctl status", 60))
+        assert "levell" in guest.run("journalctl -q --no-pager -u p2pfl-node")
+
+
+def _failed_status(guest: Guest) -> str:
+    status = guest.run("systemctl status --no-pager --full p2pfl-node || true")
+    return status if "Result: exit-code" in status and "levell" in status else ""
+
+
+class TestRaftos:
+    @pytest.fixture(scope="class")
+    def machines(self, lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
+        return _new_machines(lab, tmp_path_factory)
+
+    def test_one_variable_gives_a_cluster_that_trains(self, machines: tuple[Control, Cluster]) -> None:
+        control, cluster = machines
+        control.variables["p2pfl_node_engine"] = "raftos"
+        # The packages of these tests are numbered 0.1, for which the playbook would choose protocol 1.
+        result = control.play("site.yml", p2pfl_node_protocol="5")
+        cluster.wait_version(2)
+
+        secret = control.data_dir / "ca/raftos.secret"
+        assert (secret.stat().st_size, secret.stat().st_mode & 0o777) == (32, 0o600)
+        for guest in cluster.guests:
+            assert guest.run(f"stat -c '%a %U' {PKI}/raftos.secret").strip() == "600 p2pfl-node"
+            assert guest.run("firewall-cmd --list-rich-rules").count('port="7001" protocol="udp"') == 3
+            guest.run("test -d /var/lib/p2pfl-node/raftos")
+        report(f"site.yml with p2pfl_node_engine: raftos: {result.seconds:.1f} s")
+
+    def test_playbooks_refuse_another_engine_and_other_members(self, machines: tuple[Control, Cluster]) -> None:
+        control, _ = machines
+        assert "cannot change its engine" in _refusal(control, "site.yml", p2pfl_node_engine="p2pfl")
+        assert "cannot add or remove" in _refusal(control, "add_node.yml")
+        del control.variables["p2pfl_node_engine"]
+        control.settings["consensus"] = {"engine": "raftos"}
+        assert "cannot add or remove" in _refusal(control, "remove_node.yml", p2pfl_node_gone="node4")
+
+    def test_training_continues_after_a_killed_leader(self, machines: tuple[Control, Cluster]) -> None:
+        _, cluster = machines
+        leader, term = cluster.wait_leader()
+        rest = cluster.others(leader)
+        leader.power_off()
+        successor, new_term = cluster.wait_new_leader(rest, term)
+        version = cluster.version(successor)
+        cluster.wait_version(version + 2, rest)
+
+        leader.boot()
+        leader.wait_up()
+        cluster.wait_version(version + 3)
+        report(f"{successor.name} leads term {new_term}, and all have the same {cluster.check_lineages()} models")
