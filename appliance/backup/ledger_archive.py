@@ -62,7 +62,7 @@ def _read_archive(archive: Path) -> dict[str, bytes]:
                 path = PurePosixPath(member.name)
                 if path.parts[:1] != ("privacy",):
                     raise OperatorError(f"{archive} holds {member.name}, so it is no archive of privacy ledgers")
-                if len(path.parts) != 2 or path.suffix not in (".json", ".record"):  # noqa: PLR2004 - privacy/NAME
+                if len(path.parts) != 2 or path.suffix not in (".json", ".record"):
                     continue
                 file = tar.extractfile(member) if member.isfile() else None
                 if file is None:

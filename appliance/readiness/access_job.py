@@ -1,4 +1,4 @@
-"""The part of ``p2pfl-node data check`` that opens the datasets. It reads no content, so size and format don't matter."""
+"""The part of ``p2pfl-node data check`` that opens the datasets. It reads none of their content."""
 
 import itertools
 import os
@@ -34,7 +34,7 @@ class AccessJob(Job[list[str]], frozen=True):
     def is_read_only(self) -> bool:
         return True
 
-    def run(self, caller: Caller) -> list[str]:
+    def run(self, _caller: Caller) -> list[str]:
         problems = []
         for name, data in self.datasets.items():
             for path in (*data.paths, *data.link_targets):
