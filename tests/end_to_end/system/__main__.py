@@ -96,6 +96,7 @@ def _smoke_parts() -> dict[str, Callable[[], object]]:
 def _selinux_parts() -> dict[str, Callable[[], object]]:
     return {
         "the guest's root file system": lambda: selinux_guest.build_rootfs(selinux_guest.FOLDER),
+        "Ansible": control.build,
         "the packages": lambda: repository.build(CACHE, repository.VERSIONS[:1]),
     }
 

@@ -127,6 +127,12 @@ class SelinuxGuest:
         """Copy files and directories to /root."""
         sh("scp", *self._ssh_options(), "-r", *paths, f"root@{ADDRESS}:")
 
+    @property
+    def inventory_variables(self) -> dict[str, str]:
+        """The variables with which Ansible logs in."""
+        options = " ".join(self._ssh_options())
+        return {"ansible_host": ADDRESS, "ansible_user": "root", "ansible_ssh_common_args": options}
+
     def _ssh_options(self) -> list[str]:
         settings = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "ConnectTimeout=60")
         return ["-q", "-F", "none", "-i", str(self._folder / "key"), *(f"-o{setting}" for setting in settings)]

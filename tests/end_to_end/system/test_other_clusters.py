@@ -56,7 +56,7 @@ class TestAnotherPort:
 
         result = control.play("add_node.yml")
         assert "Open the data in the trainer's sandbox" in result.output
-        assert f"{joiner.address}:{PORT}" in first.run("p2pfl-node member list")
+        assert f"{joiner.address}  port {PORT}  votes" in first.run("p2pfl-node member list")
         cluster.wait_version(max(cluster.version(first), 0) + 1)
         assert first.can_connect(joiner, PORT)
         assert not first.can_connect(joiner, 7000)
