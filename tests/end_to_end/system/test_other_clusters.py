@@ -26,7 +26,9 @@ DATASETS = {
 }
 
 
-def _new_machines(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
+@pytest.fixture(scope="class")
+def machines(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
+    """Four bare guests, which replace those of the earlier tests."""
     lab.down()
     guests = lab.guests[:4]
     for guest in guests:
@@ -42,10 +44,6 @@ def _refusal(control: Control, playbook: str, **variables: str) -> str:
 
 
 class TestAnotherPort:
-    @pytest.fixture(scope="class")
-    def machines(self, lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
-        return _new_machines(lab, tmp_path_factory)
-
     def test_cluster_trains_and_adds_a_node(self, machines: tuple[Control, Cluster]) -> None:
         control, cluster = machines
         first, *_, joiner = cluster.guests
@@ -108,10 +106,6 @@ def _failed_status(guest: Guest) -> str:
 
 
 class TestRaftos:
-    @pytest.fixture(scope="class")
-    def machines(self, lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
-        return _new_machines(lab, tmp_path_factory)
-
     def test_one_variable_gives_a_cluster_that_trains(self, machines: tuple[Control, Cluster]) -> None:
         control, cluster = machines
         control.variables["p2pfl_node_engine"] = "raftos"
