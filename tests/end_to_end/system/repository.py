@@ -35,7 +35,7 @@ Stub.
 %files -n selinux-policy-targeted
 """
 INSTALL_RHEL_STUB = f"""
-curl --silent --show-error --fail --connect-timeout 5 --retry 9 --retry-all-errors --remote-name \\
+curl --silent --show-error --fail --max-time 5 --retry 9 --retry-all-errors --remote-name \\
     {URL}/el8-provides-8.10-1.noarch.rpm
 rpm -i --quiet el8-provides-8.10-1.noarch.rpm
 rm el8-provides-8.10-1.noarch.rpm
