@@ -19,10 +19,13 @@ def correct_protocol(raftos: Any) -> None:
 
     state.Follower.init_storage = _initialize_storage
     state.Follower.on_receive_request_vote = _resetting_timer(state.Follower.on_receive_request_vote)
-    state.Follower.on_receive_append_entries = state.validate_commit_index(state.validate_term(_append_entries))
+    state.Follower.on_receive_append_entries = state.validate_term(_append_entries)
 
     state.Candidate.on_receive_request_vote_response = _count_vote
 
+    # Without its outer decorator, which applies all committed entries at once. The engine applies them in batches.
+    handle_response = state.Leader.on_receive_append_entries_response.__wrapped__
+    state.Leader.on_receive_append_entries_response = _tracking_progress(handle_response)
     state.Leader.update_commit_index = _advance_commit_index
     state.Leader.append_entries = _without_needless_requests(state.Leader.append_entries)
 
@@ -91,6 +94,8 @@ def _append_entries(follower: Any, request: Message) -> None:
             if index > log.last_log_index:
                 log.write(entry["term"], entry["command"])
         log.commit_index = max(log.commit_index, min(request["commit_index"], index))
+    else:
+        index = min(index - 1, log.last_log_index)  # the last entry that may match
 
     response = {
         "type": "append_entries_response",
@@ -110,6 +115,24 @@ def _count_vote(candidate: Any, response: Message) -> None:
         voters.add(candidate.state.get_sender_id(response["sender"]))
         if candidate.state.is_majority(len(voters)):
             candidate.state.to_leader()
+
+
+def _tracking_progress(handle_response: Callable[[Any, Message], None]) -> Callable[[Any, Message], None]:
+    """Go back to a follower's last entry in one step, and never for a late acknowledgement."""
+
+    @functools.wraps(handle_response)
+    def handle(leader: Any, response: Message) -> None:
+        log = leader.log
+        follower = leader.state.get_sender_id(response["sender"])
+        if response["success"]:
+            response["last_log_index"] = max(response["last_log_index"], log.match_index[follower])
+        elif "last_log_index" in response:
+            log.match_index[follower] = min(log.match_index[follower], response["last_log_index"])
+            next_index = min(log.next_index[follower], response["last_log_index"] + 1)
+            log.next_index[follower] = next_index + 1  # upstream subtracts one
+        handle_response(leader, response)
+
+    return handle
 
 
 def _advance_commit_index(leader: Any) -> None:

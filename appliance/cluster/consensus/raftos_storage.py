@@ -7,7 +7,14 @@ from pathlib import Path
 from typing import Any
 
 from appliance.common.errors import StateError
-from appliance.system.files import quarantine_path, state_errors, write_atomically, write_fully
+from appliance.system.files import (
+    fsync_directory,
+    quarantine_path,
+    replace_durably,
+    state_errors,
+    write_atomically,
+    write_fully,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -18,6 +25,18 @@ def correct_storage(raftos: Any) -> None:
     raftos.storage.Log.read = _read_entries
     raftos.storage.Log.write = _append_entry
     raftos.storage.Log.erase_from = _erase_entries
+
+
+def adopt_files(directory: Path, address: str) -> None:
+    """Name the node's files after its present address, as raftos expects. Raises StateError."""
+    for suffix in (".storage", ".log"):
+        expected = directory / (address.replace(":", "_") + suffix)
+        found = sorted(directory.glob(f"*{suffix}"))
+        if not found or expected in found:
+            continue
+        if len(found) > 1:
+            raise StateError(f"{directory} has files of several earlier addresses; keep only those of the latest")
+        replace_durably(found[0], expected)
 
 
 def _update_values(storage: Any, values: Mapping[str, object]) -> None:
@@ -43,7 +62,10 @@ def _read_entries(log: Any) -> list[Any]:
         torn_path = quarantine_path(path)
         write_atomically(torn_path, torn)
         _log.warning("the last %d bytes of %s are incomplete; they were moved to %s", len(torn), path, torn_path.name)
-    write_atomically(path, content.removesuffix(torn))  # a killed process may have left lines that are not durable
+    with state_errors("write", path), path.open("r+b") as file:
+        file.truncate(len(content) - len(torn))
+        os.fsync(file.fileno())  # a killed process may have left lines that are not durable
+    fsync_directory(path.parent)
     return entries
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from appliance.cluster.consensus.raftos_engine import RaftosEngine
 from appliance.cluster.consensus.raftos_shim import JsonSerializer, import_raftos
+from appliance.cluster.consensus.raftos_storage import adopt_files
 from appliance.cluster.raft.messages import MAX_ENTRY_BYTES
 from appliance.common.clock import system_clock
 from appliance.protocol.settings import Cluster, Consensus, Member
@@ -63,7 +64,6 @@ class Peer:
         index, previous_term = after
         request = {"leader_id": "2", "request_id": 1, "prev_log_index": index, "prev_log_term": previous_term}
         entries = [{"term": each, "command": {}} for each in entries]
-        self.state.state_machine.apply = lambda _: None
         [reply] = await self.receive(2, "append_entries", term, **request, entries=entries, commit_index=commit)
         return reply
 
@@ -127,6 +127,27 @@ async def test_leader_answers_a_repeated_reply_once_and_nothing_after_its_term()
     peer.state.state.heartbeat()
     assert await peer.receive(2, "append_entries_response", 2, success=False) == []
     assert peer.role == "Follower"
+
+
+async def test_leader_continues_after_the_last_entry_of_a_follower_that_lags():
+    peer = Peer()
+    await peer.append(1, after=(0, 0), entries=[1] * 9)
+    assert (await peer.append(1, after=(20, 1), entries=[]))["last_log_index"] == 9
+    await peer.lead()
+
+    [request] = await peer.receive(2, "append_entries_response", 2, success=False, last_log_index=3, request_id=0)
+    assert request["prev_log_index"] == 3
+    await peer.acknowledge(2, index=6)
+    assert await peer.acknowledge(2, index=4) == []
+
+
+async def test_files_follow_a_changed_address(tmp_path):
+    await Peer().append(1, after=(0, 0), entries=[1])
+    for path in tmp_path.iterdir():
+        path.rename(path.with_stem("10.0.0.1_7001"))
+
+    adopt_files(tmp_path, f"{HOST}:1")
+    assert (Peer().terms, Peer().state.storage.term) == ([1], 1)
 
 
 async def test_vote_and_entry_are_durable_before_the_reply(monkeypatch):
