@@ -346,7 +346,10 @@ def resign(file: Path) -> None:
     while time.monotonic() < deadline:
         current = api.status()
         if current.leader is not None and current.term > before.term:
-            click.echo(f"leadership transferred from {before.leader} to {current.leader} (term {current.term})")
+            if current.leader == before.leader:
+                click.echo(f"{before.leader} has resigned, and was elected again (term {current.term})")
+            else:
+                click.echo(f"leadership transferred from {before.leader} to {current.leader} (term {current.term})")
             return
         time.sleep(REFRESH_INTERVAL_S / 10)
     raise OperatorError(

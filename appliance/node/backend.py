@@ -46,7 +46,16 @@ from appliance.node.variant_approver import VariantApprover
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import ResignRequest
-from appliance.protocol.operator_requests import RemoveMember, Request, SetApproval, SetStudyState
+from appliance.protocol.operator_requests import (
+    AddMember,
+    AdmitMember,
+    EnableBft,
+    RemoveMember,
+    Request,
+    SetApproval,
+    SetStudyState,
+    UpdateMember,
+)
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.sdk.model_versions import require_training
@@ -284,6 +293,10 @@ class Backend:
     async def submit_request(self, request: Request) -> None:
         """Submit a request to the leader and wait for the result. Raises OperatorError."""
         self._require_membership()
+        changes_members = isinstance(request, AddMember | AdmitMember | RemoveMember | UpdateMember | EnableBft)
+        if changes_members and self._config.consensus.engine == "raftos":
+            raise OperatorError("the raftos engine has fixed members, and no Byzantine fault tolerance")
+
         if isinstance(request, RemoveMember):
             members = self._services.consensus.status().membership.names
             if request.node not in members:

@@ -2,6 +2,10 @@
 
 import socket
 
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.operator_requests import RemoveMember
 from appliance.protocol.settings import Consensus
 from tests.end_to_end.process.cluster import plan
 from tests.end_to_end.process.waiting import until
@@ -28,4 +32,7 @@ def test_nodes_train_and_continue_after_a_killed_leader_and_a_resignation(make_c
     leader.api.resign()
     until(lambda: leader.status().term > term, "another term", within_s=30)
     cluster.wait_version(cluster.latest_version() + 2)
+
+    with pytest.raises(OperatorError, match="fixed members"):
+        leader.api.submit_request(RemoveMember(killed.name))
     assert cluster.wait_leader().status().faults == []
