@@ -183,13 +183,21 @@ def _consensus_problems(status: Status) -> Iterator[ProblemView]:
 
 
 def _describe_failures(status: Status, peers: list[NodeName]) -> str:
-    """Return a sentence for each reason why some of these peers have no route."""
+    """Return a sentence for each reason why some of these peers have no route, or are silent on it."""
     by_reason: dict[str, list[NodeName]] = {}
     for peer in peers:
         route = status.network.routes.get(peer)
         if route is not None and route.failure:
             by_reason.setdefault(route.failure.text, []).append(peer)
+        elif route is not None and route.kind != "none":
+            by_reason.setdefault(_explain_silence(status), []).append(peer)
     return "".join(f" {format_names(names)}: {reason}." for reason, names in by_reason.items())
+
+
+def _explain_silence(status: Status) -> str:
+    if status.engine == "raftos":
+        return "connected but silent; check the disk, the UDP port and that consensus.raftos_secret is equal"
+    return "connected but silent, as when a disk hangs; check the status there"
 
 
 def _path_problems(status: Status) -> Iterator[ProblemView]:

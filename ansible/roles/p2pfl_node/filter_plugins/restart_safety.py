@@ -9,7 +9,9 @@ from typing import Any
 
 BLOCKING_FAULTS = (
     # A node may not count towards the quorum.
+    "commit:",
     "copy:",
+    "disk:",
     "log of ",
     "members:",
     "restore:",
