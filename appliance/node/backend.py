@@ -294,7 +294,8 @@ class Backend:
         """Submit a request to the leader and wait for the result. Raises OperatorError."""
         self._require_membership()
         changes_members = isinstance(request, AddMember | AdmitMember | RemoveMember | UpdateMember | EnableBft)
-        if changes_members and self._config.consensus.engine == "raftos":
+        is_withdrawal = isinstance(request, RemoveMember) and not request.wanted
+        if changes_members and not is_withdrawal and self._config.consensus.engine == "raftos":
             raise OperatorError("the raftos engine has fixed members, and no Byzantine fault tolerance")
 
         if isinstance(request, RemoveMember):
