@@ -10,7 +10,7 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.drafting.draft import Draft
 from appliance.drafting.study_text import choose_edit, pair
-from appliance.protocol.settings import SCRIPT_TASK
+from appliance.protocol.settings import TaskSettings
 from appliance.protocol.versioning import SCRIPT_ARGUMENTS_VERSION
 from appliance.study_setup.study_file import parse_study
 from appliance.task_types.registry import task_type
@@ -28,7 +28,7 @@ def choose_arguments(draft: Draft, arguments: Sequence[str] | None, out: Path, p
         return draft
 
     task = parse_study(draft.text, out).task
-    if task.name != SCRIPT_TASK or not task.bundle:
+    if not _is_script(task) or not task.bundle:
         if not arguments:
             return draft
         raise OperatorError("the arguments after -- are for a script that the study carries; name it after NAME")
@@ -64,7 +64,7 @@ def choose_rounds(draft: Draft, rounds: int | None, out: Path) -> Draft:
         return draft
 
     study = parse_study(draft.text, out)
-    is_script_or_plugin = study.task.name == SCRIPT_TASK or task_type(study.task).imports_code
+    is_script_or_plugin = _is_script(study.task) or task_type(study.task).imports_code
     if not is_script_or_plugin or not study.kind.has_model or study.is_evaluation_only:
         raise OperatorError("--rounds needs a script or a task that trains; in other study files, set rounds.last")
 
@@ -86,3 +86,7 @@ def _with_rounds(text: str, rounds: int) -> str:
         rest = _PATIENCE_LINE.sub("", rest, count=1)
         edited = text[: header.end()] + line + rest
     return choose_edit([edited], expected, f"rounds.last = {rounds}")
+
+
+def _is_script(task: TaskSettings) -> bool:
+    return task_type(task).runs_program and not task_type(task).has_server_app

@@ -321,10 +321,10 @@ def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkey
 
 
 def test_task_that_cannot_be_created_has_its_traceback_only_in_the_log(trainer: TrainerProcess, tmp_path: Path) -> None:
-    (tmp_path / "broken.py").write_text("def make(data, options, cache):\n    return options['x']\n")
-    study = Study("broken", task=TaskSettings("broken:make", code=code_digest("broken:make", tmp_path)))
+    (tmp_path / "uncreatable.py").write_text("def make(data, options, cache):\n    return options['x']\n")
+    study = Study("uncreatable", task=TaskSettings("uncreatable:make", code=code_digest("uncreatable:make", tmp_path)))
     trainer.approvals.add(study, "alice")
     with pytest.raises(OperatorError, match="KeyError") as raised:
         trainer.execute("first", study=study)
     assert "Traceback" not in str(raised.value)
-    assert trainer.log.read_text().count('broken.py", line 2') == 1
+    assert trainer.log.read_text().count('uncreatable.py", line 2') == 1
