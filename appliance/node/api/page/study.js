@@ -173,7 +173,7 @@ function curveCard(study, curves, details) {
   const metrics = plottedMetrics(study, points);
   if (metrics.length === 0) return card(header, note(noCurveReason(study)));
 
-  const isScript = details?.study.task.name === "script";
+  const isScript = details?.study.task?.name === "script";
   const [mainMetric, ...otherMetrics] = metrics;
   const largeCurve = mainCurve(study, points, mainMetric);
   const smallCurves = otherMetrics.map((metric) => smallCurve(study, points, metric));
@@ -359,7 +359,7 @@ function scriptSections(study, details) {
 function trainingPage(study, detailsEntry) {
   const details = detailsEntry.value;
   const sections = trainingSections(study, details);
-  if (details?.study.task.name === "script") Object.assign(sections, scriptSections(study, details));
+  if (details?.study.task?.name === "script") Object.assign(sections, scriptSections(study, details));
   const points = curvesOf(study).value;
 
   const timing = points && timingCard(study, points);
