@@ -52,7 +52,7 @@ def test_indexed_arrays_keep_their_roles_order_and_dtypes(cluster):
     def program(site):
         for work in site.work("ported", first=first, statistics=["1"], until_finished=True):
             weights = {name: np.asarray(value) for name, value in work.state_dict().items()}
-            trained = weights | {"1": np.full(2, 0.2), "12": weights["12"] + 500}
+            trained = weights | {"0": weights["0"] + 0.1, "1": np.full(2, 0.2), "12": weights["12"] + 500}
             work.submit(trained, samples=100, metrics={"dice": 0.5 + work.round / 100})
         dtypes = np.asarray(work.weights["12"]).dtype, weights["12"].dtype, weights["0"].dtype
         return site.name, work.site, [*work.weights], dtypes
