@@ -241,7 +241,7 @@ class FederatedLoop:
         if self._kept.is_empty and self._ranks.rank == 0:
             log.warning(
                 "the script starts in round %d, and keep is empty, so its optimizer, its schedule and its variables "
-                "begin anew; list in keep whatever must continue",
+                "are reset; list the objects that must continue in keep",
                 step.round,
             )
 
