@@ -10,7 +10,7 @@ from appliance.aggregation.wide_ring import Words
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.node.status.data_checks import class_totals, low_recall_classes
+from appliance.node.status.data_checks import class_totals, find_inverted_auroc, has_two_classes, low_recall_classes
 from appliance.node.status.data_warnings import column_warnings
 from appliance.protocol.study import Study
 
@@ -42,9 +42,13 @@ class SiteChecks(SiteBehavior):
         return [site for site, own in self.column_sums.items() if column_warnings(study, own, pooled, is_included=True)]
 
     def label_warnings(self) -> list[str]:
-        """Return the sites at which a class has a low recall in two consecutive rounds."""
+        """Return the sites whose labels seem swapped in two consecutive rounds."""
         rounds = []
-        for sites in self.counts.values():
+        for number, sites in enumerate(self.counts.values()):
+            if all(map(has_two_classes, sites.values())):
+                inverted = {(site, 0) for site, own in sites.items() if find_inverted_auroc(own) is not None}
+                rounds.append(inverted if number else set())  # the first model is untrained
+                continue
             total = sum(map(class_totals, sites.values()))
             rounds.append({(site, label) for site, own in sites.items() for label in low_recall_classes(own, total)})
         return sorted({site for first, second in itertools.pairwise(rounds) for site, _ in first & second})

@@ -17,6 +17,7 @@ from appliance.jobs.trainer_links import require_trusted_output
 from appliance.local.experiment.plots import draw_all
 from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation.events import Events
+from appliance.node.status.data_warnings import LABEL_ADVICE, describe_inverted_auroc
 from appliance.node.status.formatting import select_metric
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, without_internal_metrics
@@ -104,6 +105,9 @@ def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mappi
             _print_note(f"{name}: {text}")
         for finding in runs[0].shares.get(site, ()):
             click.echo(format_warning(f"{name}: {finding}; {ADVICE}"), err=True)
+        if site in runs[0].inverted:
+            finding = describe_inverted_auroc(runs[0].inverted[site])
+            click.echo(format_warning(f"{name}: {finding}; {LABEL_ADVICE}"), err=True)
     if runs[0].may_overlap:
         click.echo(format_warning(OVERLAP_WARNING), err=True)
 

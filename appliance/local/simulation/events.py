@@ -15,6 +15,7 @@ class Events:
         rejected: for each site whose sealed update was rejected, the latest reason.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         shares: by site, how its shares of values differ from the other sites' shares.
+        inverted: for each site at which the last two rounds found an AUROC below chance, the latest AUROC.
         unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
         removed_samples: by site, the number of validation samples left out because they trained the initial model.
         row_notes: with ``rounds.rows``, which rows each site has evaluated.
@@ -34,3 +35,4 @@ class Events:
     pause: str = ""
     best_round: int | None = None
     shares: dict[NodeName, list[str]] = field(default_factory=dict)
+    inverted: dict[NodeName, float] = field(default_factory=dict)

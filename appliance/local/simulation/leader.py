@@ -20,6 +20,7 @@ from appliance.local.simulation.sealed_round import SealedRound
 from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.local.simulation.site import SiteTrainer, Submission
 from appliance.local.simulation.site_group import SiteGroup
+from appliance.node.status.data_checks import find_inverted_auroc, has_two_classes
 from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.work_orders import WorkOrder
@@ -42,6 +43,7 @@ class SimulatedLeader:
         self._sites = sites
         self._behavior = behavior
         self._residuals: dict[NodeName, Arrays] = {}
+        self._last_aurocs: dict[NodeName, float | None] = {}
         self._value_counts: dict[NodeName, tuple[ValueCounts, int]] = {}  # with the weight of the site
 
     def run_round(self) -> Counts:
@@ -61,7 +63,9 @@ class SimulatedLeader:
             for (name, order), submission in zip(orders.items(), submissions, strict=True):
                 self._record_submission(name, order, submission)
                 if plan.kind != STATISTICS_ROUND:
-                    total += local_counts(order, submission.result)
+                    counts = local_counts(order, submission.result)
+                    total += counts
+                    self._check_labels(name, counts)
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
@@ -74,6 +78,17 @@ class SimulatedLeader:
             rollback_reason = self._commit_sealed_round(results())
         self._record_round(round_, rollback_reason)
         return total
+
+    def _check_labels(self, site: NodeName, counts: Counts) -> None:
+        """Apply a node's check of two classes."""
+        if not has_two_classes(counts) or not self.log.state.trained_rounds:
+            return
+        auroc = find_inverted_auroc(counts)
+        if auroc is not None and self._last_aurocs.get(site) is not None:
+            self.events.inverted[site] = auroc
+        else:
+            self.events.inverted.pop(site, None)
+        self._last_aurocs[site] = auroc
 
     def _commit_sealed_round(self, results: _Results) -> str:
         """Commit a round of the sealed exchange. Return the reason for a rollback, or "" if there is none."""

@@ -1,14 +1,19 @@
-"""Rules by which a site compares its recall with the other sites', whose counts are the total minus its own."""
+"""Rules by which a site notices swapped labels: its AUROC for two classes, and otherwise the others' recall."""
+
+import math
+from statistics import NormalDist
 
 import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.counts import Counts
-from appliance.protocol.model_metadata import Metrics
+from appliance.aggregation.score_histograms import curve_areas
 
 MIN_CLASS_ROWS = 20
 LOW_RECALL = 0.1
 HIGH_RECALL = 0.7
+_Z = NormalDist().inv_cdf(0.999)
+"""The level is strict, because each of up to 40 sites repeats the test in every round."""
 
 
 ClassTotals = NDArray[np.int64]
@@ -20,44 +25,21 @@ def class_totals(counts: Counts) -> ClassTotals:
     return np.stack([correct, labelled])
 
 
-def binary_class_totals(pooled: Metrics, own: Counts) -> ClassTotals | None:
-    """Derive the totals of two classes from pooled metrics that include ``own``; None if that is not possible.
+def has_two_classes(own: Counts) -> bool:
+    return own.classes == 2 and not own.is_multi_label
 
-    Accuracy and F1 give the correct predictions. The metrics give the size of the larger class, but not which class it
-    is. If both fit, each class gets the larger size, so that its recall is a lower bound.
-    """
-    if own.classes != 2:
+
+def find_inverted_auroc(own: Counts) -> float | None:
+    """Return the AUROC of two classes if it is significantly below 0.5, by the test of Mann and Whitney (1947)."""
+    positives, negatives = own.histograms[0]
+    events = int(positives.sum())
+    non_events = int(negatives.sum())
+    if not events or not non_events:
         return None
-    own_correct, own_rows = class_totals(own)
-    if own.right != own_correct.sum():
-        return None  # the task has its own definition of a correct prediction
-    majority_fraction = pooled.usual
-    if majority_fraction is None or pooled.f1 is None:
-        return None
-    if pooled.f1 == 1.0:
-        return None  # without errors, F1 does not determine the true positives
 
-    rows = pooled.samples
-    total_correct = round(pooled.accuracy * rows)
-    errors = rows - total_correct
-    # F1 = 2 TP / (2 TP + errors), solved for TP.
-    estimate = pooled.f1 * errors / (2 * (1 - pooled.f1))
-    true_positives = round(min(estimate, rows + 1))
-    true_negatives = total_correct - true_positives
-    correct = np.array([true_negatives, true_positives], np.int64)
-
-    larger = round(majority_fraction * rows)
-    smaller = rows - larger
-    candidate_sizes = np.array([[larger, smaller], [smaller, larger]], np.int64)
-
-    # The other sites can't have more correct predictions than rows in either class.
-    other_rows = candidate_sizes - own_rows
-    other_correct = correct - own_correct
-    is_possible = (other_rows >= other_correct).all(axis=1)
-    if not is_possible.any():
-        return None
-    sizes = candidate_sizes[is_possible].max(axis=0)
-    return np.stack([correct, sizes])
+    auroc, _ = curve_areas(positives, negatives)
+    error = math.sqrt((events + non_events + 1) / (12 * events * non_events))
+    return auroc if auroc < 0.5 - _Z * error else None
 
 
 def low_recall_classes(own: Counts, total: ClassTotals) -> frozenset[int]:

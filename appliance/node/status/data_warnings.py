@@ -17,6 +17,7 @@ from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 
 MAX_NAMES = 3
+LABEL_ADVICE = "check whether this site's labels are swapped or coded differently"
 
 
 class DataWarning(NamedTuple):
@@ -96,6 +97,14 @@ def share_warning(study: Study, findings: Sequence[str]) -> DataWarning:
     return DataWarning(finding=f"in the study {study.name}, {_list_briefly(findings)}", advice=ADVICE)
 
 
+def describe_inverted_auroc(auroc: float) -> str:
+    return f"the global model's AUROC is {auroc:.2f} here, which is significantly below chance"
+
+
+def auroc_warning(study: Study, auroc: float) -> DataWarning:
+    return DataWarning(finding=f"in the study {study.name}, {describe_inverted_auroc(auroc)}", advice=LABEL_ADVICE)
+
+
 def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
     """Return the warning about classes with a low recall at this site only."""
     names = _list_option(study, "classes")
@@ -108,7 +117,7 @@ def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
     return DataWarning(
         finding=f"in the study {study.name}, the recall of {noun} {_list_briefly(labels)} is below "
         f"{100 * LOW_RECALL:.0f} % here and above {100 * HIGH_RECALL:.0f} % at the other sites",
-        advice="check whether this site's labels are swapped or coded differently",
+        advice=LABEL_ADVICE,
     )
 
 

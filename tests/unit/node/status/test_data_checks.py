@@ -11,8 +11,8 @@ from appliance.aggregation.column_comparison import compare_columns, is_outlying
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.node.status.data_checks import (
-    binary_class_totals,
     class_totals,
+    find_inverted_auroc,
     low_recall_classes,
 )
 
@@ -118,26 +118,20 @@ def test_low_recall_needs_enough_rows_and_high_recall_elsewhere(
     assert low_recall_classes(counts, class_totals(counts + counts_of(*others))) == expected
 
 
-@pytest.mark.slow
-def test_totals_derived_from_metrics_never_add_a_warning() -> None:
-    rng, found = np.random.default_rng(0), 0
-    for _ in range(200):
-        own, others = (
-            counts_of(*((int(rows * rng.choice(recalls)), rows) for rows in rng.integers(1, most, 2).tolist()))
-            for recalls, most in (([0.02, 0.9], 100), ([0.1, 0.65, 0.75, 0.95], 400))
-        )
-        metrics = (own + others).metrics()
-        assert metrics is not None
-        derived = binary_class_totals(metrics, own)
-        assert derived is not None
-        assert derived[0].tolist() == (own + others).answers[0].tolist()
-        assert low_recall_classes(own, derived) <= low_recall_classes(own, class_totals(own + others))
-        found += bool(low_recall_classes(own, derived))
-    assert found > 20
+def scored(rng, prevalence, rows, effect):
+    labels = (rng.random(rows) < prevalence).astype(np.int64)
+    odds = rng.normal(effect * labels, 1)
+    return Counts.of_classes(np.stack([0 * odds, odds], axis=1), labels, 0, 1.0)
 
 
-def test_metrics_do_not_give_totals_of_three_classes() -> None:
-    counts = counts_of((1, 30), (20, 30), (20, 30))
-    metrics = counts.metrics()
-    assert metrics is not None
-    assert binary_class_totals(metrics, counts) is None
+@pytest.mark.parametrize("prevalence", [0.05, 0.35, 0.5, 0.65, 0.95])
+def test_swapped_codes_are_found_at_any_prevalence(prevalence):
+    rng = np.random.default_rng(0)
+    assert find_inverted_auroc(scored(rng, prevalence, 600, effect=-1)) < 0.35
+    assert find_inverted_auroc(scored(rng, prevalence, 600, effect=1)) is None
+
+
+@pytest.mark.parametrize("rows", [0, 1, 10, 50, 1000])
+def test_model_without_information_is_no_sign_of_swapped_codes(rows):
+    rng = np.random.default_rng(0)
+    assert not any(find_inverted_auroc(scored(rng, 0.3, rows, effect=0)) is not None for _ in range(40))
