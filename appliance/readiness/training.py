@@ -23,6 +23,7 @@ from appliance.system.log_levels import errors_only
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.evaluation.shared_samples import describe_validation
 from appliance.trainer.loading import task_loader
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.privacy.ledger import PrivacyAccount, copy_ledgers
@@ -30,6 +31,7 @@ from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.process import study_session
 from appliance.trainer.process.study_session import load_site_task
 from appliance.trainer.task import Task
+from appliance.trainer.trainer import Trainer
 
 
 def dry_run_training(request: ReadinessRequest, depth: Depth) -> DryRun:
@@ -134,7 +136,7 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     validation_rows = len(trainer.task.held_out)
     lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
     if trainer.account is None:
-        lines.append(no_metrics_warning(study, validation_rows))
+        lines.append(no_metrics_warning(study, validation_rows) or _few_persons_warning(trainer))
     else:
         lines.append(noisy_metrics_warning(study, validation_rows))
     if site.history.rows:
@@ -143,3 +145,13 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     elif site.history.removed_samples:
         lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
     return lines
+
+
+def _few_persons_warning(trainer: Trainer) -> str:
+    """Return a warning if the site has enough validation rows for metrics, but not enough persons."""
+    if len(trainer.evaluation.indices):
+        return ""
+    return format_warning(
+        f"this site will share no metrics: its {describe_validation(trainer.task, 'validation rows')} describe too few "
+        "persons. Add persons, or raise task.options.held_out."
+    )

@@ -84,6 +84,13 @@ def count_persons(rows: NDArray[np.bool_], keys: PersonKeys) -> int:
     return min((count_distinct(key[rows]) for key in keys), default=int(rows.sum()))
 
 
+def describe_persons(table: Table, name: str) -> str:
+    """Return a text such as "patient: 46 persons in 2,232 rows". Raises OperatorError."""
+    names, _ = table.identifier_column(name)
+    persons = len(names) - names.count("")
+    return escape_unprintable(f"{name}: {persons:,} persons in {table.num_rows:,} rows")
+
+
 def count_values(values: list[str], indices: NDArray[np.int64]) -> Counter[str]:
     """Count the values of a dictionary-encoded column, except the missing ones."""
     counts = Counter[str]()

@@ -148,7 +148,12 @@ class SecAggJobs:
 
     def _encoder(self, update: OpenedUpdate, plan: RoundPlan) -> InputEncoder:
         record = update.record
-        result = LocalResult(weights=update.weights, samples=record.samples, statistics=record.counts)
+        result = LocalResult(
+            weights=update.weights,
+            samples=record.samples,
+            statistics=record.counts,
+            min_class_rows=record.min_class_rows or 0,
+        )
         encoder = InputEncoder(self._layout(plan), result, size=self._measured.get(record.update_id))
         self._measured = {record.update_id: encoder.size}
         return encoder

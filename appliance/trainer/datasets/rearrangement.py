@@ -26,9 +26,26 @@ class Rearrangeable(Stored, ABC):
     def group_names(self) -> list[str]:
         """Return each sample's group; "" for a sample without one."""
 
+    @property
+    @abstractmethod
+    def persons(self) -> NDArray[np.int64] | None:
+        """See ``Samples.persons``."""
+
     @abstractmethod
     def rearranged(self, kept: Indices, other: Rows, taken: Indices) -> Rows:
         """See ``rearrange``. The result augments all its samples as this dataset does."""
+
+
+def hash_persons(names: Iterable[str]) -> NDArray[np.int64]:
+    """Return ``Samples.persons`` for identifiers. The numbers hold across files, but only in this process."""
+    return np.fromiter(map(hash, names), np.int64)
+
+
+def find_persons(dataset: Rows) -> NDArray[np.int64] | None:
+    """Return each sample's person; None if they are unknown."""
+    if isinstance(dataset, Samples | Rearrangeable) and (persons := dataset.persons) is not None:
+        return np.asarray(persons)
+    return None
 
 
 def can_join(dataset: Rows, other: Rows) -> bool:
@@ -46,14 +63,26 @@ def rearrange(dataset: Rows, kept: Indices, other: Rows, taken: Indices) -> Rows
         return dataset.rearranged(kept, other, taken)
     if type(dataset) is not Samples:
         return _Subset(dataset, torch.from_numpy(kept))
+    return join_samples(dataset, kept, other, taken)
 
+
+def join_samples(dataset: Samples, kept: Indices, other: Rows, taken: Indices) -> Samples:
+    """``rearrange`` for a dataset in memory."""
     batch = next(dataset.batches([torch.from_numpy(kept)]))
+    persons = find_persons(dataset)
+    if persons is not None:
+        persons = persons[kept]
     if len(taken):
+        further_persons = find_persons(other)
+        if persons is not None:
+            # Samples of unknown persons count as one person.
+            further_persons = np.full(len(other), -1) if further_persons is None else further_persons
+            persons = np.concatenate([persons, further_persons[taken]])
         further_batch = next(other.batches([torch.from_numpy(taken)]))
         further_tensors = iter(tensors_in(further_batch))
         batch = map_tensors(lambda tensor: torch.cat([tensor, next(further_tensors)]), batch)
     features, targets = batch
-    return Samples(features=features, targets=targets)
+    return Samples(features=features, targets=targets, persons=persons)
 
 
 def _layout(samples: Samples) -> str:

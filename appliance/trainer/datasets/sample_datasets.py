@@ -5,11 +5,12 @@ import functools
 import hashlib
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
@@ -77,12 +78,15 @@ class Samples:
     Attributes:
         features: [samples, ...] of any dtype; ``Task.inputs`` converts a batch of them to network inputs.
         targets: [samples, ...], in the form that ``Task.loss`` expects.
+        persons: an integer for each sample, which is equal for the samples of one person. Shared metrics then need
+            enough persons, instead of samples.
 
-    Each is a tensor, or a mapping or tuple of tensors. Tensors on a GPU are copied to the CPU.
+    Features and targets are a tensor, or a mapping or tuple of tensors. Tensors on a GPU are copied to the CPU.
     """
 
     features: Nested
     targets: Nested
+    persons: NDArray[np.int64] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         for leaf in leaves((self.features, self.targets)):
@@ -90,6 +94,9 @@ class Samples:
                 raise TypeError(f"Samples needs tensors, not {type(leaf).__name__}; convert with torch.as_tensor")
             if len(leaf) != len(self):
                 raise ValueError(f"{len(leaf)} features and {len(self)} targets")
+
+        if self.persons is not None and len(self.persons) != len(self):
+            raise ValueError(f"{len(self.persons)} persons and {len(self)} targets")
 
         features = map_tensors(lambda tensor: tensor.to(CPU), self.features)
         targets = map_tensors(lambda tensor: tensor.to(CPU), self.targets)

@@ -130,11 +130,13 @@ def identify_samples(task: Task, data: Data) -> LoadedSamples | None:
         is_held_out=np.repeat(sides, [len(keys) for keys in contents]),
         can_move=not has_validation_file and can_join(task.training, task.held_out),
         has_ids=task.sample_ids(task.held_out) is not None,
-        rarest_share=_rarest_share(np.concatenate([_classes(task, task.training), _classes(task, task.held_out)])),
+        rarest_share=_rarest_share(
+            np.concatenate([find_classes(task, task.training), find_classes(task, task.held_out)])
+        ),
     )
 
 
-def _classes(task: Task, dataset: Rows) -> NDArray[np.int64]:
+def find_classes(task: Task, dataset: Rows) -> NDArray[np.int64]:
     """Return each sample's class; empty unless the classes are known without reading the samples."""
     if isinstance(dataset, Rearrangeable):
         return np.array(dataset.class_indices(), np.int64)

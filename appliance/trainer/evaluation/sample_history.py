@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
 from appliance.common.ids import start_id
@@ -30,6 +29,7 @@ from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for
 from appliance.trainer.evaluation.recorded_sides import differs_from, extend_record
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore, local_record_name
+from appliance.trainer.evaluation.shared_samples import describe_validation, select_shared
 from appliance.trainer.evaluation.side_choice import Sides, decide_private_sides, decide_sides
 from appliance.trainer.evaluation.side_rules import REAPPEARED, Comparison
 from appliance.trainer.evaluation.unseen_samples import (
@@ -318,26 +318,28 @@ class SampleHistory:
 
         text = f"{left_out} of {self.total_samples} rows are left out: they or their groups may have trained the model"
         trained = max((len(decode_keys(record.training)) for record in origins), default=0)
-        if left_out > trained or not len(task.held_out):
-            self._warn(f"{text}. {_UNSEEN_REMEDY}")
-        else:
+        has_groups = self._assignment is not None and self._assignment.samples.groups is not None
+        if left_out <= trained and len(task.held_out):
             log.info("study %s: %s", self._study.name, text)
+        elif has_groups:  # the new rows of a trained person would be left out of any export
+            self._warn(text)
+        else:
+            self._warn(f"{text}. {_UNSEEN_REMEDY}")
 
     def _check_evaluation_size(self, task: Task) -> None:
         """Let a site with too few rows take part in an evaluation without metrics, so that the others need not wait."""
         task.needs_validation_set = False
-        self.lacks_validation = self._count_shared(task) < self._study.privacy.validation_minimum
+        self.lacks_validation = not self._shares_metrics(task)
         if self._obstacle:
             self._warn(f"no row is evaluated, because {self._obstacle}. {_UNSEEN_REMEDY}")
         elif self.lacks_validation:
             hint = self._study.validation_minimum_hint
-            self._warn(f"{len(task.held_out)} rows can be evaluated, too few for this site's metrics{hint}")
+            self._warn(f"{describe_validation(task)} can be evaluated, too few for this site's metrics{hint}")
 
-    def _count_shared(self, task: Task) -> int:
-        """Return the number of validation samples whose statistics other sites receive."""
-        if self._study.privacy.hides_row_counts and not self._is_private:
-            return round_down_count(len(task.held_out))
-        return len(task.held_out)
+    def _shares_metrics(self, task: Task) -> bool:
+        privacy = self._study.privacy
+        rounds_count = privacy.hides_row_counts and not self._is_private
+        return select_shared(task, privacy.validation_minimum, rounds_count=rounds_count).size > 0
 
     def _compare_unidentified(
         self, task: Task, own: Record | None, origins: list[Record], files: FileSnapshot | None
@@ -424,11 +426,11 @@ class SampleHistory:
         """Let a task train although changed data leaves it too few validation samples."""
         task.needs_validation_set = False
         has_lost_samples = self.revision.validation > 0 or self.removed_samples > 0 or not len(task.held_out)
-        self.lacks_validation = has_lost_samples and self._count_shared(task) < self._study.privacy.validation_minimum
+        self.lacks_validation = has_lost_samples and not self._shares_metrics(task)
         if self._obstacle:
             self._warn(f"validation has ended, because {self._obstacle}. {_VALIDATION_REMEDY}")
         elif self.lacks_validation:
-            problem = f"{len(task.held_out)} validation rows are left, too few for metrics"
+            problem = f"{describe_validation(task, 'validation rows')} are left, too few for metrics"
             self._warn(f"{problem}{self._study.validation_minimum_hint}. {_VALIDATION_REMEDY}")
 
     def describe_rows(self, task: Task) -> list[str]:
@@ -452,13 +454,6 @@ class SampleHistory:
         self._recorded_start = start
         self._has_recorded_training = trains
         self.has_changed = False
-
-    def record_local_training(self) -> None:
-        """Record the changed samples on which the local model will train. They stay unseen for the global model."""
-        start = self._latest_start()
-        record = self._read_own(start)
-        if record is not None and self.has_changed:
-            self._store.write(local_record_name(start), self._with_current_samples(record, trains=True))
 
     def _with_current_samples(self, record: Record, *, trains: bool) -> Record:
         """Return the record with the task's samples added, or marked as incomplete if they train and have no keys."""
@@ -515,7 +510,10 @@ class SampleHistory:
         return dataclasses.replace(comparison, doubt=doubt or comparison.doubt)
 
     def _with_local_record(self, records: list[Record], started_at: float) -> list[Record]:
-        """Put the local model's record first, unless the study has trained on further rows since."""
+        """Put the local model's record first, unless the study has trained on further rows since.
+
+        Only earlier releases wrote one, when they trained a finished study's local model on a new export.
+        """
         local = self._store.read_record(local_record_name(start_id(self._study.digest, started_at)))
         if local is None or (records and len(local.training) <= len(records[0].training)):
             return records

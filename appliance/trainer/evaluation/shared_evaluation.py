@@ -6,47 +6,43 @@ from threading import Event
 import torch
 from torch import nn
 
-from appliance.aggregation.count_rounding import subset_indices
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
+from appliance.trainer.datasets.rearrangement import Indices, find_persons
 from appliance.trainer.evaluation.evaluator import Evaluator, HeartbeatCallback
+from appliance.trainer.evaluation.shared_samples import select_shared
+from appliance.trainer.task import Task
 
 
 class SharedEvaluation:
-    """Evaluates on the validation samples that count for other sites, or on the remaining ones."""
+    """Evaluates on the validation samples that count for other sites (``indices``), or on the remaining ones."""
 
-    def __init__(self, evaluator: Evaluator, size: int, min_samples: int, *, share_subset: bool) -> None:
+    def __init__(self, evaluator: Evaluator, task: Task, min_samples: int, *, share_subset: bool) -> None:
         """
         Args:
-            size: the size of the validation set.
-            min_samples: with fewer samples, no statistics are shared.
+            min_samples: with fewer samples, or fewer persons, no statistics are shared.
             share_subset: round the number of samples down (``aggregation.count_rounding``).
         """
         self._evaluator = evaluator
-        self._size = min(size, MAX_EVALUATED_SAMPLES)
+        self._task = task
+        self._size = min(len(task.held_out), MAX_EVALUATED_SAMPLES)
         self._min_samples = min_samples
         self._share_subset = share_subset
-        self._indices = self._select(torch.arange(self._size))
+        self._has_persons = find_persons(task.held_out) is not None
+        self.indices = self._select(candidates=None)
 
-    def _select(self, candidates: torch.Tensor) -> torch.Tensor:
-        """Return the indices among ``candidates`` whose statistics are shared; empty if they would be too few."""
-        indices = candidates
-        if self._share_subset:
-            subset = subset_indices(len(candidates))
-            indices = candidates[torch.from_numpy(subset)]
-
-        if len(indices) < self._min_samples:
-            return indices.new_empty(0)
-        return indices
+    def _select(self, candidates: Indices | None) -> torch.Tensor:
+        selected = select_shared(self._task, self._min_samples, rounds_count=self._share_subset, candidates=candidates)
+        return torch.from_numpy(selected)
 
     def shared(self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
         """Return the statistics for other sites. Raises the same errors as ``Evaluator.evaluate``."""
-        counts = self._evaluator.evaluate(network, stop, heartbeat, self._indices)
-        is_subset_incomplete = self._share_subset and counts.cases < len(self._indices)
+        counts = self._evaluator.evaluate(network, stop, heartbeat, self.indices)
+        is_subset_incomplete = (self._share_subset or self._has_persons) and counts.cases < len(self.indices)
         if is_subset_incomplete and not _is_stopped(stop):
-            # The number of samples must stay rounded, although some have no label.
+            # Samples without a label must count neither for the rounding nor as persons.
             labelled = self._evaluator.find_labelled(network, heartbeat)
-            self._indices = self._select(labelled)
-            counts = self._evaluator.evaluate(network, stop, heartbeat, self._indices)
+            self.indices = self._select(labelled.numpy())
+            counts = self._evaluator.evaluate(network, stop, heartbeat, self.indices)
         if counts.cases < self._min_samples:
             return self._evaluator.empty
 
@@ -56,11 +52,11 @@ class SharedEvaluation:
 
     def withheld(self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None) -> bytes:
         """Return the encoded statistics on the samples that ``shared`` omits; empty unless it uses a subset."""
-        if not self._share_subset:
+        if not self._share_subset and len(self.indices) in (0, self._size):
             return b""
 
         is_withheld = torch.ones(self._size, dtype=torch.bool)
-        is_withheld[self._indices] = False
+        is_withheld[self.indices] = False
         indices = is_withheld.nonzero().flatten()
         counts = self._evaluator.evaluate(network, stop, heartbeat, indices)
         return counts.encode()

@@ -23,7 +23,7 @@ from appliance.tables.errors import SmallCohortError
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.image_options import ImageOptions, parse_image_options
-from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable
+from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable, hash_persons
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Stored
 from appliance.trainer.datasets.shards import partition
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, Selection
@@ -51,6 +51,7 @@ class LabelledImage(NamedTuple):
         group: its patient, whose images are on the same side of the split; empty if it has none.
         name: its canonical relative path.
         content_id: its ``image_id``; empty if the dataset took too long to read.
+        person: its value of the dataset's ``id``; None if the site declares none.
     """
 
     path: str
@@ -58,6 +59,7 @@ class LabelledImage(NamedTuple):
     group: str
     name: str = ""
     content_id: str = ""
+    person: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +138,13 @@ class StoredImages(Rearrangeable):
     def group_names(self) -> list[str]:
         """See ``Rearrangeable.group_names``."""
         return [image.group for image in self.images]
+
+    @property
+    def persons(self) -> NDArray[np.int64] | None:
+        """See ``Samples.persons``."""
+        if all(image.person is None for image in self.images):
+            return None
+        return hash_persons(image.person or "" for image in self.images)
 
     def sample_ids(self) -> list[str] | None:
         """See ``Task.sample_ids``. None if reading them took so long that the trainer would seem to hang."""
@@ -391,7 +400,8 @@ def _label_images(listing: Listing, options: ImageOptions, mode: ReadMode, notes
         group = image.group
         if options.group is not None and not listing.group_column:
             group = find_group(root, name, options.group)
-        images.append(LabelledImage(path=os.path.join(root, image.file), label=label, group=group, name=name))
+        path = os.path.join(root, image.file)
+        images.append(LabelledImage(path=path, label=label, group=group, name=name, person=image.person))
     return images
 
 

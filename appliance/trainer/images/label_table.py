@@ -30,11 +30,15 @@ _NUMBER = re.compile(r"-?\d+\.?\d*")
 
 
 class LabelRow(NamedTuple):
-    """A row of the table. ``classes`` is empty without a label, and ``group`` is empty without a patient."""
+    """A row of the table. ``classes`` is empty without a label, and ``group`` is empty without a patient.
+
+    ``person`` is the value of the dataset's ``id``; None if the site declares none.
+    """
 
     file: str
     classes: frozenset[str]
     group: str
+    person: str | None = None
 
 
 class LabelTable:
@@ -75,7 +79,11 @@ class LabelTable:
         elif query.group is None:
             summary += ", no column of patients"
 
-        rows = map(LabelRow, files, classes, groups)
+        persons: Sequence[str | None] = [None] * len(files)
+        if self._mapping.id and not query.is_private and (person_column := self._find(self._mapping.id)) is not None:
+            persons = [_code(cell) for cell in self._cells(person_column)]
+
+        rows = map(LabelRow, files, classes, groups, persons)
         self.rows = [row for row in rows if row.file]
         self.errors = [f"{path}: line {lines[0]} {reason}" for reason, lines in file.invalid_lines.items()]
         self.notes = [format_examples([summary]), *map(warning_line, file.warnings)]
@@ -87,7 +95,7 @@ class LabelTable:
             return None
 
         is_mapped = site_name != name
-        is_chosen = name == self._query.group and name in self._headers
+        is_chosen = name in (self._query.group, self._mapping.id) and name in self._headers
         candidates: Sequence[str] = [_fold(site_name)]
         if not is_mapped and not is_chosen:
             candidates = _USUAL_HEADERS.get(name, candidates)

@@ -23,11 +23,12 @@ LAYOUT_REMEDY = "list the images and their classes in a table (labels in node.to
 
 
 class ListedImage(NamedTuple):
-    """An image's relative path and class. ``group`` is its patient in the table, or empty."""
+    """An image's relative path and class. ``group`` is its patient in the table, or empty; see ``LabelRow``."""
 
     file: str
     class_name: str
     group: str = ""
+    person: str | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -175,7 +176,8 @@ def _add_images(listing: Listing, rows_by_file: dict[str, list["LabelRow"]]) -> 
         if len(classes) > 1 or len(groups) > 1:
             contradictory.append(file)
         elif classes:
-            listing.images.append(ListedImage(file=file, class_name=classes.pop(), group=min(groups, default="")))
+            group = min(groups, default="")
+            listing.images.append(ListedImage(file=file, class_name=classes.pop(), group=group, person=rows[0].person))
         else:
             unlabelled.append(file)
 

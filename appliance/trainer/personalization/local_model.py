@@ -44,6 +44,7 @@ TREES_NEED_IDLE_CLUSTER = "trees are compared with a local model once no study i
 HAS_LOCAL_LAYERS = "the task's local layers already personalize the model"
 ONLY_VALIDATES = "this site only validates (rounds.validation_only)"
 DID_NOT_TRAIN = "local-only training did not improve on the untrained network"
+ROWS_CHANGED = "this site's rows changed before this version was compared with a local model"
 
 _Trained = tuple[ModelKind, bytes, bytes]
 """A local model's kind and content, and its ``OutOfFoldLogits`` (empty if the task has no ensemble)."""
@@ -65,6 +66,7 @@ class LocalModel:
         directory: the trainer's state directory.
         save_interval_s: the minimum time between periodic checkpoints (``trainer.checkpoint_s``); 0 disables them.
         enabled: ``trainer.personalization``. If false, nothing is queued.
+        has_later_rows: whether the site's rows have changed since the study's last round.
         needs_idle_cluster: whether ``run`` must wait until no study is training: the model is large, or it is trees,
             whose rounds leave no gap for a local model to finish.
     """
@@ -75,6 +77,7 @@ class LocalModel:
     save_interval_s: float
     clock: Clock
     enabled: bool = True
+    has_later_rows: bool = False
 
     def __post_init__(self) -> None:
         self._is_boosted = task_type(self.study.task).local_model == "trees"
@@ -85,6 +88,7 @@ class LocalModel:
 
     def enqueue(self, global_digest: Digest) -> None:
         """Queue a round's base model for comparison with the local model."""
+        self.has_later_rows = False
         try:
             self._discard_if_changed()
             if not self.enabled:
@@ -99,11 +103,10 @@ class LocalModel:
 
     def _discard_if_changed(self) -> None:
         """Remove a local model of rows that have changed during the study, because some may have been withdrawn."""
-        if not self.trainer.data_changes:
-            return
-
         record = self._load_record()
-        if record.rows is not None and record.rows != self._data_digest:
+        is_replaced_anyway = record.is_outdated and not self.trainer.data_changes
+        has_results = record.rows is not None or bool(record.why)
+        if has_results and not is_replaced_anyway and record.rows != self._data_digest:
             self._store.remove(self.study.name)
             self._save_record(LocalModelRecord(study=self.study, waiting=record.global_digests))
 
@@ -122,7 +125,22 @@ class LocalModel:
     def has_pending_work(self) -> bool:
         """Whether ``run`` would use the data. Raises StateError."""
         record = self._load_record()
+        if self._belongs_to_earlier_rows(record):
+            return False
         return bool(record.waiting) or not self._is_up_to_date(record)
+
+    def _belongs_to_earlier_rows(self, record: LocalModelRecord) -> bool:
+        """Only a round replaces such a model, so that an export does not change a finished study's predictions."""
+        if self.has_later_rows:
+            return True
+        has_comparable_digest = record.rows is not None and not record.is_outdated
+        return has_comparable_digest and record.rows != self._data_digest
+
+    def _abandon_comparisons(self, record: LocalModelRecord) -> None:
+        """Let the queued versions keep the model that predicts for them. A further round queues them again."""
+        rejected = {digest: ROWS_CHANGED for digest in record.waiting if digest not in record.parts}
+        why = record.why if record.model else record.why or ROWS_CHANGED
+        self._save_record(replace(record, waiting=(), rejected=rejected | record.rejected, why=why))
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
@@ -131,11 +149,12 @@ class LocalModel:
         """
         name = self.study.name
         try:
-            self._discard_if_changed()
+            record = self._load_record()
             if not self.has_pending_work:
+                if record.waiting:
+                    self._abandon_comparisons(record)
                 return
 
-            record = self._load_record()
             crashes = self._store.begin_attempt(name)
             if crashes >= _MAX_CRASHES:
                 record = self._disable(record, "local-only training crashed the trainer process twice; see its log")

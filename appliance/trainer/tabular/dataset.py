@@ -1,7 +1,7 @@
 """A site's labelled rows for the task ``tabular``, and their split into a training set and a validation set."""
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +15,14 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.errors import SmallCohortError
-from appliance.tables.identifiers import PersonKeys, count_persons
+from appliance.tables.identifiers import PersonKeys, count_persons, declared_id
 from appliance.tables.memory import release_unused_memory
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.tabular_options import MAX_TARGET, Options, Split
+from appliance.trainer.datasets.rearrangement import hash_persons
 from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies, is_in
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, Selection, are_serial_numbers
@@ -58,6 +59,7 @@ class Dataset:
         outside_cohort, has_declared_groups, shortage: see ``SampleIdentity``.
         uses_fallback: whether the file lacks the column ``split.group``, so that ``groups`` is None.
         is_kept, persons: for all rows of the file, whether they are in this dataset, and their persons.
+        declared_persons: ``Samples.persons`` of the rows; None without a declared ``id``, and with a privacy budget.
     """
 
     path: Path
@@ -76,6 +78,14 @@ class Dataset:
     shortage: SmallCohortError | None
     is_kept: NDArray[np.bool_]
     persons: PersonKeys
+    declared_persons: NDArray[np.int64] | None
+
+    def samples(self, indices: NDArray[np.int64]) -> Samples:
+        """Return some rows as the samples that train or validate."""
+        samples = _select_samples(self.inputs, self.labels, indices)
+        if self.declared_persons is None:
+            return samples
+        return replace(samples, persons=self.declared_persons[indices])
 
     def selections(self, training: NDArray[np.int64]) -> tuple[Selection, ...]:
         """Count the rows with these indices, and their persons by each key."""
@@ -194,7 +204,16 @@ def read_dataset(
         shortage=shortage,
         is_kept=keep,
         persons=persons,
+        declared_persons=_read_declared_persons(table, keep) if mode is ReadMode.INFERRED else None,
     )
+
+
+def _read_declared_persons(table: Table, is_kept: NDArray[np.bool_]) -> NDArray[np.int64] | None:
+    declared = declared_id(table)
+    if not declared:
+        return None
+    names, indices = table.identifier_column(declared)
+    return hash_persons(names)[indices[is_kept]]
 
 
 def _read_with_split_columns(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode) -> Table:
@@ -271,11 +290,11 @@ def _select_splittable(
 
 def row_keys(features: NDArray[np.float32], labels: Labels) -> Keys:
     """Return the keys that labelled rows have as samples of the task."""
-    samples = select_samples(features, labels, indices=slice(None))
+    samples = _select_samples(features, labels, indices=slice(None))
     return content_keys(samples)
 
 
-def select_samples(features: NDArray[np.float32], labels: Labels, indices: NDArray[np.int64] | slice) -> Samples:
+def _select_samples(features: NDArray[np.float32], labels: Labels, indices: NDArray[np.int64] | slice) -> Samples:
     """Return some labelled rows as samples of the task."""
     targets = torch.from_numpy(labels[indices])
     if not targets.is_floating_point():

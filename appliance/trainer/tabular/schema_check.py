@@ -15,6 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
+from appliance.tables.identifiers import declared_id, describe_persons
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine, warning_line, with_file
 from appliance.tables.table import Table
@@ -186,6 +187,8 @@ def format_report(table: Table, options: Options) -> list[str]:
     """Return the report's lines: the reader's warnings, then the columns of the labelled rows, worst matches first."""
     labelled = _labelled_mask(table, options)
     cohort_lines = list(cohort_report(table, options, labelled))
+    if table.mapping.id and table.find_columns([table.mapping.id]):
+        cohort_lines.insert(0, describe_persons(table, declared_id(table)))
     labelled &= table.in_cohort
     matches = list(check_columns(table, options, labelled))
 

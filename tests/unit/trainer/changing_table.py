@@ -54,6 +54,7 @@ class ChangingSite:
         self.task = {"name": "tabular", "data": "rows", "options": options}
         self.privacy = {"exchange": "sum", **dict(privacy)}
         self.rounds = itertools.count(1)
+        self.limits = {"last": 30}
         self.origins = {}
         self.last_rounds = {}
         self.session = None
@@ -61,7 +62,7 @@ class ChangingSite:
     @property
     def study(self):
         initial = "study:earlier" if self.origins else None
-        study = {"name": f"study{len(self.origins)}", "initial": initial, "rounds": {"last": 30}}
+        study = {"name": f"study{len(self.origins)}", "initial": initial, "rounds": self.limits}
         return study_from_mapping(study | {"task": self.task, "privacy": self.privacy})
 
     @property

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.data_problems import DataError
-from appliance.trainer.evaluation import side_rules
+from appliance.trainer.evaluation import shared_samples, side_rules
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged, make_rows
@@ -24,7 +24,7 @@ STUDIES = {
     "group and time": {"split": GROUP | {"time": "age"}},
 }
 CHANGES = ("append", "remove", "edit", "edit healthy", "round", "return edited", "revert", "copy", "rename")
-SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 3 else pytest.mark.release) for seed in range(8)]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.release) for seed in range(8)]
 NO_CHANGES = ("reorder", "restart", "follow-up")
 
 
@@ -82,12 +82,34 @@ def is_selected_remainder(before, after, rows, study):
     return bool(after) and len(unused) > len(before) / 10
 
 
+def describes_few_persons(site, rows):
+    """Return whether a count that leaves the site, in all or of one class, passes for ten persons but has fewer."""
+    trainer = site.session.trainer
+    patients = {row.id: row.patient for row in rows}
+    indices = trainer.evaluation.indices
+    ids = trainer.task.held_out.features[indices, 0].int().tolist()
+    labels = trainer.task.held_out.targets[indices].tolist()
+    counts = trainer.evaluate_shared(trainer.initial_model())
+    assert counts.answers[2].tolist() == [labels.count(0), labels.count(1)]
+
+    if ids and len({patients[id_] for id_ in ids}) < 10:
+        return True
+    if site.session.data.report.state.total_rows and not ids:
+        return True
+    for label in (0, 1):
+        of_class = [patients[id_] for id_, own in zip(ids, labels, strict=True) if own == label]
+        if len(set(of_class)) < min(len(of_class), 10):
+            return True
+    return False
+
+
 def find_violation(directory, study, seed):
     """Run a history. Return the first property that it violates, with the steps so far; None if all hold."""
     directory.mkdir()
     rng = random.Random(seed)
     table = Table(rng)
-    site = ChangingSite(directory, held_out=0.3, data={"id": "patient"}, **STUDIES[study])
+    held_out = 0.1 if seed % 4 == 3 else 0.3  # the smaller set is near the minimum of persons
+    site = ChangingSite(directory, held_out=held_out, data={"id": "patient"}, **STUDIES[study])
     site.run(table.rows)
     trained = set(site.training)
 
@@ -111,6 +133,7 @@ def find_violation(directory, study, seed):
             "a trained row validates": trained & set(site.validation),
             "a row is unused": site.validation and present - site.training - site.validation,
             "a selected remainder validates": is_selected_remainder(validation, site.validation, table.rows, study),
+            "a figure describes few persons": describes_few_persons(site, table.rows),
             "a false alarm": site.history.overlap == "unknown",
             "the validation set changes": step in NO_CHANGES and site.validation != validation,
             "a change is counted": step in ("reorder", "restart") and site.history.revision != revision,
@@ -121,7 +144,7 @@ def find_violation(directory, study, seed):
     return None
 
 
-@pytest.mark.ci_cases("columns-0", "few columns-1", "group-0")
+@pytest.mark.ci_cases("columns-0", "few columns-1", "group-0", "group-3")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_validates_no_trained_row_and_trains_no_removed_row(tmp_path, study, seed):
@@ -178,6 +201,7 @@ def test_random_history_with_other_settings_and_ids_validates_no_trained_row_una
         (side_rules, "count_missing", lambda *_: 0, "columns", "a trained row validates"),
         (side_rules, "_MAX_LOST_SHARE", 10, "columns", "a selected remainder validates"),
         (SampleHistory, "_find_records", lambda *_: ([], ""), "columns", "a trained row validates"),
+        (shared_samples, "find_persons", lambda _: None, "group", "a figure describes few persons"),
         (DatasetWatch, "has_changed", lambda _: False, "columns", "a removed row is used"),
     ],
 )

@@ -10,7 +10,7 @@ import pytest
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys, merge
 from appliance.trainer.evaluation.sample_keys import content_keys
-from appliance.trainer.evaluation.sample_records import RecordStore
+from appliance.trainer.evaluation.sample_records import RecordStore, local_record_name
 from appliance.trainer.tabular.predict import predict
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged, make_rows
 
@@ -125,12 +125,14 @@ def test_prediction_leaves_out_every_copy_of_a_trained_row(tmp_path):
     assert predict_table(site) == (2 * site.validation.total(), False)
 
 
-def test_only_personalized_prediction_leaves_out_rows_that_the_local_model_has_trained_on(tmp_path):
+def test_only_personalized_prediction_leaves_out_rows_that_an_earlier_releases_local_model_has_trained_on(tmp_path):
     site = started(tmp_path)
     unseen = site.validation.total() + 150
     site.export(make_rows(range(450)))
     site._load(site.study)
-    site.history.record_local_training()
+    history = site.history
+    record = history._with_current_samples(history._read_own(site.start), trains=True)
+    history._store.write(local_record_name(site.start), record)
     assert predict_table(site, is_personalized=True) == (site.validation.total(), False)
     assert predict_table(site) == (unseen, False)
 

@@ -116,6 +116,15 @@ def test_ham10000_has_several_directories_and_keeps_lesions_together():
         read(**drafted())
 
 
+def test_images_have_the_declared_persons_whatever_their_group():
+    files = [f"{i}.png" for i in range(40)]
+    write(files, "file,class,lesion_id,nr", *(f"{i}.png,{'ab'[i % 2]},L{i // 2},{i // 10}" for i in range(40)))
+
+    assert read().training.persons is None
+    assert len(set(read(site={"id": "nr"}).training.persons)) == 4
+    assert read(site={"id": "nr"}, mode=ReadMode.PRIVATE).training.persons is None
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE])
 @pytest.mark.parametrize("table", [TABLE, Path("labels.parquet")])

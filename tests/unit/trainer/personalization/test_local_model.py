@@ -291,17 +291,45 @@ def test_local_model_trains_with_custom_loop(tmp_path: Path) -> None:
     assert site.gains[0].alone.accuracy > 0.8
 
 
-def test_local_model_is_retrained_when_data_changes(tmp_path: Path) -> None:
+def test_round_on_changed_data_replaces_local_model(tmp_path: Path) -> None:
     site = Site(tmp_path)
     digest = site.add_global_model()
     before = site.run()
     later = Site(tmp_path, Sums(samples(150), samples(40, 1)))
     later.models = site.models
+    newer = later.add_global_model(seed=2)
     now = later.run()
-    assert before is not None
-    assert now is not None
     assert now.model != before.model
-    assert now.parts.keys() == {digest}
+    assert now.parts.keys() == {digest, newer}
+
+
+def test_export_after_last_round_changes_no_prediction(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    compared = site.add_global_model()
+    site.run()
+    queued = site.add_global_model(seed=2)
+    before = load_personalized(tmp_path, STUDY.name, compared)
+
+    later = Site(tmp_path, Sums(samples(150), samples(40, 1)))
+    later.models = site.models
+    assert not later.run().waiting
+
+    assert load_personalized(tmp_path, STUDY.name, compared) == before
+    with pytest.raises(OperatorError, match="rows changed"):
+        load_personalized(tmp_path, STUDY.name, queued)
+    assert not later.local_model.has_pending_work
+
+
+def test_export_before_local_training_leaves_the_global_model_until_a_further_round(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    digest = site.add_global_model()
+    site.local_model.has_later_rows = True
+    assert site.run().model is None
+    with pytest.raises(OperatorError, match="rows changed"):
+        load_personalized(tmp_path, STUDY.name, digest)
+
+    newer = site.add_global_model(seed=2)
+    assert newer in site.run().parts
 
 
 def test_global_model_deleted_from_node_is_skipped(tmp_path: Path) -> None:

@@ -1,0 +1,103 @@
+"""With a declared identifier, no statistic that leaves a site describes fewer than ten persons."""
+
+import numpy as np
+import pytest
+import torch
+from msgspec import UNSET
+
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.site_reports import build_report
+from appliance.protocol.model_metadata import Norms
+from appliance.trainer.datasets.rearrangement import rearrange
+from appliance.trainer.evaluation.shared_samples import min_class_rows, select_shared
+from appliance.trainer.task import Samples, Task
+from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, Row, make_rows
+
+
+class Classifier(Task):
+    name = "classifier"
+    classes = 2
+
+    def network(self):
+        return torch.nn.Linear(1, 2)
+
+
+def validating(persons, labels):
+    samples = Samples(torch.zeros(len(labels), 1), torch.as_tensor(labels), persons=np.asarray(persons))
+    return Classifier(samples, samples)
+
+
+def visits(persons, each):
+    return [Row(id=row, age=20 + row % 53, patient=f"p{row // each}", sick=row % 2) for row in range(persons * each)]
+
+
+def shared_counts(site, rows):
+    result = site.run(rows, kind="judge")
+    return Counts.empty_for(site.session.trainer).decode_like(result.counts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("split", [GROUP, COLUMNS], ids=["by person", "by row"])
+@pytest.mark.parametrize("privacy", [{}, {"site_metrics": "shared"}], ids=["rounded", "by name"])
+@pytest.mark.parametrize(("declared", "shares"), [("patient", False), (False, True)])
+def test_many_rows_of_few_persons_give_no_metrics(tmp_path, split, privacy, declared, shares):
+    site = ChangingSite(tmp_path, held_out=0.4, data={"id": declared}, privacy=privacy, split=split)
+    site.privacy["trusted_sites"] = True
+    assert bool(shared_counts(site, visits(9, each=24)).cases) == shares
+
+
+@pytest.mark.slow
+def test_evaluation_counts_only_the_persons_who_did_not_train(tmp_path):
+    site = ChangingSite(tmp_path, held_out=0.2, data={"id": "patient"}, split=GROUP)
+    site.run(visits(20, each=24))
+    site.follow_up()
+    site.limits = {"last": 0, "rows": "unseen"}
+
+    assert not shared_counts(site, visits(20, each=24)).cases
+    assert site.validation.total() >= 24
+    assert site.session.data.report.state.lacks_validation
+    assert not site.session.data.report.state.total_rows
+    assert not any("export" in warning for warning in site.history.warnings)
+
+
+@pytest.mark.slow
+def test_ordinary_repeats_keep_all_rows(tmp_path):
+    site = ChangingSite(tmp_path, held_out=0.3, data={"id": "patient"}, privacy={"site_metrics": "shared"}, split=GROUP)
+    assert shared_counts(site, make_rows(range(300))).cases == site.validation.total()
+    assert site.session.data.report.min_class_rows > 10
+
+
+@pytest.mark.parametrize("rounds_count", [False, True])
+def test_class_with_ten_rows_has_ten_persons(rounds_count):
+    rng = np.random.default_rng(0)
+    for _ in range(200):
+        count = rng.integers(1, 60)
+        persons = np.repeat(np.arange(count), rng.integers(1, rng.choice([2, 4, 25]), count))
+        labels = (rng.random(count) < rng.random())[persons].astype(np.int64)
+
+        selected = select_shared(validating(persons, labels), 10, rounds_count=rounds_count)
+
+        assert not len(selected) or len(set(persons[selected])) >= 10
+        for label in (0, 1):
+            rows = selected[labels[selected] == label]
+            assert len(set(persons[rows])) >= min(len(rows), 10)
+
+
+def test_bins_of_a_sites_calibration_have_ten_persons_of_each_class():
+    persons = np.repeat(np.arange(120), 12)
+    labels = persons % 2
+    odds = persons / 30 - 2
+    counts = Counts.of_classes(np.stack([0 * odds, odds], axis=1), labels, 0, 1.0)
+    minimum = min_class_rows(validating(persons, labels), np.arange(len(persons)))
+
+    scores = build_report(1, counts, Norms(), with_calibration=True, min_class_rows=minimum).metrics.scores
+
+    assert scores is not UNSET
+    assert len(scores.bin_events) > 1
+    assert min(scores.bin_events) > 9 * 12
+
+
+def test_samples_keep_their_persons_when_they_change_sides():
+    first = validating([1, 2, 3], [0, 1, 0]).held_out
+    second = validating([4, 5], [1, 1]).held_out
+    assert rearrange(first, np.array([2]), second, np.array([1])).persons.tolist() == [3, 5]
