@@ -9,6 +9,8 @@ from appliance.common.errors import OperatorError
 
 FRAME_SEPARATOR = b"\0"
 """In a command's output, it ends the text and precedes a frame."""
+PERSONALIZED_PREDICTOR = "the global and the local model"
+"""It ends the text of ``model predict`` if the personalized model has answered."""
 
 
 def encode_frame(frame: Any) -> bytes:

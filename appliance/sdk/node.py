@@ -21,7 +21,7 @@ import msgspec
 from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.frames import FRAME_SEPARATOR, decode_frame, encode_frame
+from appliance.common.frames import FRAME_SEPARATOR, PERSONALIZED_PREDICTOR, decode_frame, encode_frame
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.protocol.bundle import Bundle
@@ -487,8 +487,11 @@ class Node:
     ) -> Any:
         """Predict the rows of a pandas DataFrame or of a file, or a directory of images.
 
-        Without ``out``, return a DataFrame of predictions with the index of ``table``, and write nothing to disk.
-        With ``out``, write the rows and their predictions to that file, and return its path.
+        Without ``out``, return a DataFrame of predictions with the index of ``table``, and write nothing to disk. Its
+        ``attrs["personalized"]`` says whether this site's local model took part, and ``attrs["summary"]`` has what the
+        command prints.
+        With ``out``, write the rows and their predictions to that file, and return its path. If the local model took
+        part, the summary is logged as a warning.
         ``options`` are those of ``p2pfl-node model predict``, such as ``threshold=0.2`` or ``common=True``.
         """
         is_frame = not isinstance(table, str | os.PathLike)
@@ -499,11 +502,15 @@ class Node:
 
         output = pipe_command(self._file, "model predict", [version, source], options, content)
         summary, _, encoded = output.partition(FRAME_SEPARATOR)
-        log.info("%s", summary.decode(errors="replace").strip())
+        text = summary.decode(errors="replace").strip()
+        is_personalized = " ".join(text.split()).endswith(PERSONALIZED_PREDICTOR)
+        is_unnoticed = is_personalized and out is not None  # a path can't say so
+        log.log(logging.WARNING if is_unnoticed else logging.INFO, "%s", text)
         if out is not None:
             return Path(out)
 
         predictions = decode_frame(encoded)
+        predictions.attrs = {"personalized": is_personalized, "summary": text}
         if is_frame:
             predictions.index = table.index.copy()
         return predictions

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
-from appliance.common.frames import encode_table
+from appliance.common.frames import PERSONALIZED_PREDICTOR, encode_table
 from appliance.config.config import Config
 from appliance.jobs.job import Caller, Inputs, Job
 from appliance.jobs.row_counts import wrap_warning
@@ -178,4 +178,4 @@ class PredictJob(Job[Predictions], frozen=True):
             personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest)
         except OperatorError as error:
             return None, f"the global model only: {error}"
-        return personalized, "the global and the local model"
+        return personalized, PERSONALIZED_PREDICTOR

@@ -62,6 +62,8 @@ def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
         run("model predict best bank1.csv --common --out scored.csv")
         frame = pd.read_csv("bank1.csv").sample(200, replace=True, random_state=0)
         predictions = Node().predict("loans", frame, common=True)
+        assert predictions.attrs["personalized"] is False
+        assert "version" in predictions.attrs["summary"]
         run(blocks["sh"].removeprefix("p2pfl-node"))
     subprocess.run([sys.executable, "-c", blocks["python"] + "probabilities.tofile('served')"], check=True)
     scored = pd.read_csv("scored.csv")
