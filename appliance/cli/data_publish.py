@@ -14,6 +14,7 @@ from appliance.cli.data_list import print_description
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_argument, config_option
+from appliance.cli.shared.undeclared_id import undeclared_id_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning, wrap
@@ -49,7 +50,12 @@ def publish(
     publications.require_write_access()
     source = _require_table(config, name)
 
-    earlier = publications.read(name).choices if name in publications.names() else ColumnChoices()
+    earlier = ColumnChoices()
+    published_names = []
+    if name in publications.names():
+        publication = publications.read(name)
+        earlier = publication.choices
+        published_names = [column.name for column in publication.description.columns]
     choices = ColumnChoices(excluded=_merge(exclude, earlier.excluded), groups=_merge(group, earlier.groups))
     job = PublishJob(
         data=source,
@@ -66,14 +72,16 @@ def publish(
         click.echo("The users of all sites will be able to read this:\n")
         print_description(name, draft.description)
         click.echo()
+    elif new_names := [column.name for column in draft.description.columns if column.name not in published_names]:
+        click.echo(wrap(escape_unprintable(f"All sites can read these column names: {', '.join(new_names)}")))
 
-    has_undeclared_id = source.id is UNSET and bool(draft.person or draft.candidates)
-    if has_undeclared_id or not yes:
-        click.echo(wrap(escape_unprintable(_describe_id(name, source, draft))))
+    if draft.person and not (yes and source.id):
+        click.echo(wrap(escape_unprintable(f"The identifier is {draft.person}.")))
     for note in _notes(draft, choices):
         click.echo(wrap(escape_unprintable(note)))
-    for warning in _warnings(draft):
-        click.echo(format_warning(escape_unprintable(warning)), err=True)
+    if source.id is UNSET:
+        candidates = [draft.person, *draft.candidates] if draft.person else draft.candidates
+        click.echo(format_warning(escape_unprintable(undeclared_id_warning(name, candidates))), err=True)
     if not yes:
         _confirm(draft)
 
@@ -122,21 +130,6 @@ def _merge(given: tuple[str, ...], earlier: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*given, *earlier)))
 
 
-def _describe_id(name: str, data: Data, draft: DescriptionDraft) -> str:
-    if data.id:
-        return f"The declared identifier is {draft.person}."
-    if data.id is False:
-        return "node.toml declares that the table has no identifier."
-
-    text = f"No identifier is declared, so {draft.person} is used." if draft.person else "No identifier is declared."
-    if draft.candidates:
-        text += f" It could be {' or '.join(draft.candidates)}."
-    return (
-        f'{text} Name the person\'s column under [data.{name}] in node.toml: id = "{draft.person or "COLUMN"}", or '
-        "id = false if there is none."
-    )
-
-
 def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
     if choices.excluded:
         yield f"Left out by your choice: {', '.join(choices.excluded)}."
@@ -156,14 +149,6 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
         yield f"Persons are not counted by {', '.join(ignored)}. To count by it too, add it to --group."
     if draft.like_identifiers:
         yield f"Values with four digits in a row, a date or an @ are left out of {', '.join(draft.like_identifiers)}."
-
-
-def _warnings(draft: DescriptionDraft) -> Iterator[str]:
-    if draft.like_names:
-        yield (
-            f"the values of {', '.join(draft.like_names)} look like the names of persons. If they are, repeat this "
-            "with --exclude COLUMN."
-        )
 
 
 def _confirm(draft: DescriptionDraft) -> None:

@@ -59,7 +59,7 @@ def _filled_cells(values: Sequence[str]) -> list[str]:
     return [value for value in values if value.strip()]
 
 
-def _is_number_or_date(cell: str) -> bool:
+def is_number_or_date(cell: str) -> bool:
     return bool(_NUMERIC.fullmatch(cell) or _DATE.match(cell))
 
 
@@ -67,7 +67,7 @@ def _is_header(records: Sequence[Sequence[str]], index: int) -> bool:
     """Return whether a record other than the first holds names rather than values."""
     record = records[index]
     cells = _filled_cells(record)
-    values = [cell for cell in cells if _is_number_or_date(cell)]
+    values = [cell for cell in cells if is_number_or_date(cell)]
     above = [cell.strip() for cell in records[index - 1]]
     follows_gap = len(above) != len(record) or not any(above)
     if follows_gap:
@@ -76,7 +76,7 @@ def _is_header(records: Sequence[Sequence[str]], index: int) -> bool:
     # If the first line names every numeric column, it is the header, although it leaves other columns unnamed. This
     # record is then a row of data that has text codes in the numeric columns.
     numeric = _numeric_below(records, index)
-    words = [cell for cell in _filled_cells(above) if not _is_number_or_date(cell) and not cell.endswith(":")]
+    words = [cell for cell in _filled_cells(above) if not is_number_or_date(cell) and not cell.endswith(":")]
     is_header_above = len(words) > 1 and all(above[column] in words for column in numeric)
     if index == 1 and is_header_above:
         return False

@@ -4,8 +4,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import click
+from msgspec import UNSET
 
 from appliance.cli.shared.job_terminal import run_job
+from appliance.cli.shared.undeclared_id import undeclared_id_warning
 from appliance.cli.study import data_lookup
 from appliance.cli.study.description_lookup import fetch_descriptions, substitute_descriptions
 from appliance.cli.study.new_options import NewOptions
@@ -255,6 +257,9 @@ class Drafter:
     def _find_own_table(self) -> tuple[str, Data]:
         """Return the name by which the study refers to its table, and the table with the sheet of --sheet."""
         dataset, table = data_lookup.find_table(self.site.config, self.name, self.options.own_data)
+        config = self.site.config
+        if config is not None and dataset in config.data and table.id is UNSET:
+            click.echo(format_warning(undeclared_id_warning(dataset)), err=True)
         return dataset, data_lookup.with_sheet(table, self.options.sheet)
 
     def _find_other_data(self, dataset: str, own: Data) -> list[Data]:

@@ -71,7 +71,6 @@ _PERSONAL_NAME = re.compile(
     r".*name|(.* )?(doctor|physician|clinician|nurse|surgeon|provider|initials|notes?|comments?|remarks?)"
     r"|(.* )?(resident|attending|consultant|therapist|midwife|caregiver|guardian|author)"
 )
-_FULL_NAME = re.compile(r"[^\W\d]{2,}[.,]? [^\W\d]{2,}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,13 +138,7 @@ def describe_table(
         unusable=[*unusable, *table.unreadable],
         few_persons=omissions.by_key,
         like_identifiers=omissions.by_shape,
-        like_names=[column.name for column in columns if _lists_names(column)],
     )
-
-
-def _lists_names(column: DescribedColumn) -> bool:
-    names = [value for value in column.values if value.istitle() and _FULL_NAME.fullmatch(value)]
-    return 2 * len(names) > len(column.values)
 
 
 def round_rows(rows: int) -> int:

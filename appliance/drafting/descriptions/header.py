@@ -1,8 +1,9 @@
 """Checks that a table's column names are a header, and not a title or somebody's row, before they are published."""
 
 import re
+from collections.abc import Sequence
 
-import pyarrow as pa
+import numpy as np
 import pyarrow.compute as pc
 
 from appliance.common.errors import OperatorError
@@ -10,16 +11,20 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.drafting.columns import value_counts
 from appliance.protocol.data_descriptions import MAX_VALUE_CHARS
 from appliance.tables.column_types import readable_text
+from appliance.tables.header_detection import SAMPLE_RECORDS, is_number_or_date
+from appliance.tables.identifiers import declared_id
 from appliance.tables.table import Table
 from appliance.tables.text_bytes import strip
-from appliance.tables.value_matching import normalize_value
+from appliance.tables.value_matching import is_missing, normalize_value
 
-_NUMBER_OR_DATE = re.compile(r"\W*\d[\d\W]*(e[+-]?\d+|t\d[\d\W]*z?)?")
 _EMAIL = re.compile(r"\S+@\S+\.\w+")
+_WORD = re.compile(r"\D*[^\W\d_]\D*")
 
 
 def require_header(table: Table) -> None:
-    """Raise OperatorError if the column names look like a title or a row of data."""
+    """Raise OperatorError if the column names may be a title or a row of data."""
+    if declared_id(table):
+        return
     if doubt := _find_doubt(table):
         raise OperatorError(
             f"{table.file.path} may have a title or a row of data in place of its header: {doubt}. "
@@ -27,25 +32,37 @@ def require_header(table: Table) -> None:
         )
 
 
-def _has_cell(column: pa.ChunkedArray, text: str) -> bool:
-    cells = strip(readable_text(column))
-    return bool(pc.any(pc.equal(cells, text)).as_py())
+def _find_doubt(table: Table) -> str:
+    first_rows = np.flatnonzero(table.is_data)[:SAMPLE_RECORDS].tolist()
+    rows = list(table.file.cells(first_rows).values())
+    proofs = _count_words_above_numbers(table.file.names, rows)
+    for index, row in enumerate(rows[: len(rows) // 2]):
+        has_only_words = not any(map(is_number_or_date, row))
+        if has_only_words and _count_words_above_numbers(row, rows[index + 1 :]) > proofs:
+            return f"{table.location(index).removeprefix(f'{table.file.path}: ')} looks more like one"
+    if proofs:
+        return ""
 
-
-def _find_doubt(table: Table) -> str | None:
-    for name in filter(table.has_header, table.names):
-        normalized = normalize_value(name)
-        if _NUMBER_OR_DATE.fullmatch(normalized) or _EMAIL.fullmatch(normalized):
-            return f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like a value'
-
-    named = filter(table.has_header, table.names)
-    repeating = [name for name in named if 2 * table.summary(name).distinct <= table.num_rows]
-    recurring = [name for name, column in table.raw_columns(repeating) if _has_cell(column, name)]
-    if len(recurring) > max(1, len(repeating) / 2):
-        return "the names of most categories also occur as their values"
+    named = [name for name in table.names if table.has_header(name)]
+    for name, column in table.raw_columns(named):
+        is_a_value = pc.any(pc.equal(strip(readable_text(column)), name)).as_py()
+        if is_a_value or is_number_or_date(name) or _EMAIL.fullmatch(name):
+            return f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like one of its values'
 
     # R and pandas don't name their first column, which has the row numbers.
-    unnamed = [name for name in table.names[1:] if not table.has_header(name) and value_counts(table, name)]
-    if len(unnamed) >= sum(map(table.has_header, table.names)):
-        return "half or more of the columns have no name"
-    return None
+    if any(value_counts(table, name) for name in table.names[1:] if name not in named):
+        return "a column has no name"
+    return ""
+
+
+def _count_words_above_numbers(record: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
+    """Count the columns in which a record has a word, and the rows below it have only numbers or dates."""
+    count = 0
+    for column in zip(record, *rows, strict=True):
+        name = column[0]
+        if not _WORD.fullmatch(name) or is_missing(normalize_value(name)):
+            continue
+        values = [cell for cell in column[1:] if not is_missing(normalize_value(cell))]
+        if values and all(map(is_number_or_date, values)):
+            count += 1
+    return count

@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 from click.testing import CliRunner
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.main import main
@@ -68,8 +69,24 @@ def test_description_is_shown_before_the_question_and_located_with_yes(site):
     assert "f, m" in site.run("publish", "visits").stdout
     assert not site.published.datasets
 
-    _, next_step = site.run("publish", "visits", "--yes").output.splitlines()
-    assert "data list visits" in next_step
+    first = site.run("publish", "visits", "--yes").stdout
+    assert "sex, died" in first
+    assert "data list visits" in first
+
+    site.write(sex=["f", "m"] * 63, died=[0, 0, 1] * 42, ward=["a", "b"] * 63)
+    repeated = site.run("publish", "visits", "--yes").stdout
+    assert "ward" in repeated
+    assert "died" not in repeated
+
+
+@pytest.mark.parametrize(("declared", "warnings"), [(UNSET, 1), (False, 0), ("nr", 0)])
+def test_site_is_asked_for_its_identifier_until_it_answers(site, declared, warnings):
+    site.write(nr=list(range(60)) * 2, died=[0, 1] * 60)
+    site.configure(visits=replace(site.data, id=declared))
+    result = site.run("publish", "visits", "--yes")
+    assert result.exit_code == 0
+    assert result.stderr.lower().count("warning") == warnings
+    assert ("[data.visits]" in result.stderr) == bool(warnings)
 
 
 def test_yes_still_names_an_undeclared_identifier(site):
@@ -165,11 +182,22 @@ def _listed(columns):
 @pytest.mark.parametrize(("name", "key"), [("patient_id", "P0{}"), ("PatientID", "{}"), ("k", "P0{}")])
 def test_line_above_the_header_never_hides_the_persons(site, title, name, key):
     site.data.path.write_text(f"{title}\n{name},sex,disease,age\n{_visits(key)}")
-    assert _listed(site.publish()) <= {"f", "flu"}
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+    assert _listed(site.publish("--has-header")) <= {"f", "flu"}
+
+
+@pytest.mark.parametrize(
+    "start", ["Stroke register,exported by ward 7,confidential,,\nid", "Stroke register,ward 7,a,b,c\n", "NA"]
+)
+def test_title_or_row_above_numbers_proves_no_header(site, start):
+    names = ",Male,66,25.7,0" if start == "NA" else ",gender,age,bmi,stroke"
+    rows = "".join(f"{row},Male,{40 + row},25.7,{row % 2}\n" for row in range(40))
+    site.data.path.write_text(f"{start}{names}\n{rows}")
+    site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
 def test_row_of_words_in_place_of_the_header_is_rejected(site):
-    site.data.path.write_text("".join(f"P{row},Name {row},Treated,Male\n" for row in range(30)))
+    site.data.path.write_text("".join(f"P{row},Name {row},Street {row},Male\n" for row in range(30)))
     site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
@@ -178,8 +206,16 @@ def test_title_in_place_of_the_header_is_rejected(site):
     site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
-def test_table_of_words_is_published_with_none_and_with_a_value_that_equals_its_name(site):
-    site.write(treatment=["placebo", "treatment"] * 30, pain=["None", "mild", "NA"] * 20)
+@pytest.mark.parametrize("proof", ["id", "numbers", "dates"])
+def test_name_among_its_values_needs_proof_of_a_header(site, proof):
+    words = {"treatment": ["placebo", "treatment"] * 30, "pain": ["None", "mild", "NA"] * 20}
+    site.write(**words, key=[f"k{row}" for row in range(60)])
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+
+    if proof == "id":
+        site.configure(visits=replace(site.data, id="key"))
+    else:
+        site.write(**words, seen=[f"2020-01-{1 + row % 28}" if proof == "dates" else row / 2 for row in range(60)])
     assert _listed(site.publish()) == {"placebo", "treatment", "None", "mild"}
 
 
@@ -342,12 +378,13 @@ def test_side_column_does_not_erase_the_values(site):
     assert site.publish("--group", "patient_id")["sex"].values
 
 
-def test_preview_explains_omissions_and_warns_of_names(site):
+def test_preview_explains_omissions_and_takes_no_diagnosis_for_a_name(site):
     names = ["Aa Bb", "Cc Dd"] * 20
-    site.write(dose=["500 mg", "1000 mg"] * 20, resident=names, seen_by=names)
+    site.write(dose=["500 mg", "1000 mg"] * 20, resident=names, status=["Breast Cancer", "Tumor Free"] * 20)
+    site.configure(visits=replace(site.data, id=False))
     output = site.run("publish", "visits", "--has-header").output
     assert "four digits" in output
-    assert "values of seen_by" in output
+    assert "warning" not in output.lower()
     assert not site.publish("--has-header")["resident"].values
 
 
