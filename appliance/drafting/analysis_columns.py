@@ -122,7 +122,7 @@ class AnalysisColumns(ABC):
         """Return whether several rows may share a value of an identifier."""
 
     @abstractmethod
-    def find_varying(self, names: Sequence[str], cohort: Cohort, /) -> list[str]:
+    def find_varying(self, read: Sequence[Column], cohort: Cohort, /) -> list[Column]:
         """Return the columns in which the cohort's rows of one person are known to differ."""
 
     @abstractmethod

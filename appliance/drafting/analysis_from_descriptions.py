@@ -134,11 +134,10 @@ class _DescribedColumns(AnalysisColumns):
     def may_repeat(self, _: str) -> bool:
         return True
 
-    def find_varying(self, names: Sequence[str], _: Cohort) -> list[str]:
+    def find_varying(self, read: Sequence[Column], _: Cohort) -> list[Column]:
         """Descriptions don't show that, so each site checks it in its review."""
-        if names:
-            text = f"if a person's rows differ in {' or '.join(names)}, use --first or --last"
-            self.report.append(("persons", text))
+        if read:
+            self.report.append(("persons", "if a person's rows differ in these columns, use --first or --last"))
         return []
 
     def review(self, used: Sequence[Column], cohort: Cohort) -> None:

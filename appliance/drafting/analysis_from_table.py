@@ -25,6 +25,7 @@ from appliance.drafting.study_text import Target, pair, render_analysis
 from appliance.jobs.job import Ask, Caller
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.identifiers import describe_persons
 from appliance.tables.person_rows import NO_PERSON, has_repeats, number_persons, varies_within
 from appliance.tables.table import Table
 from appliance.trainer.tabular.cohort import match_conditions
@@ -90,17 +91,20 @@ class _Columns(AnalysisColumns):
         self._dismiss_unread_columns(used, cohort)
 
     def _dismiss_unread_columns(self, used: Sequence[Column], cohort: Cohort) -> None:
-        """Drop the warnings about columns that the user did not ask for. By default, an analysis asks for all."""
+        """Drop the warnings about identifiers, and about columns that the user did not ask for by default or name."""
         choices = self._choices
-        if choices is None or not (choices.terms or choices.is_count):
-            return
-
+        assert choices is not None  # noqa: S101 - ``identify`` comes first
         read = {column.name for column in used}
-        read.update([*cohort.where, self.person])
+        read.update(cohort.where)
         if order := choices.first or choices.last:
             read.add(self.study_name(order))
+
+        asks_for_all = not choices.terms and not choices.is_count
         for file_name in self.table.names:
-            if self.table.mapping.name_in_study(file_name) not in read:
+            name = self.table.mapping.name_in_study(file_name)
+            if name in read:
+                continue
+            if not asks_for_all or name == self.person or self.infer(file_name).kind == Kind.IDENTIFIER:
                 self.table.dismiss_warnings(file_name)
 
     def term(self, name: str) -> Column:
@@ -216,6 +220,7 @@ class _Columns(AnalysisColumns):
         self._choices = choices
         if choices.group:
             self.person = self.study_name(choices.group)
+            self.report.append(("persons", describe_persons(self.table, self.person)))
         elif not choices.no_group:
             choice = choose_person([self.table], self.ask)
             self.person = choice.name
@@ -226,10 +231,10 @@ class _Columns(AnalysisColumns):
     def may_repeat(self, name: str) -> bool:
         return has_repeats(number_persons([self.table], name))
 
-    def find_varying(self, names: Sequence[str], cohort: Cohort) -> list[str]:
+    def find_varying(self, read: Sequence[Column], cohort: Cohort) -> list[Column]:
         persons = number_persons([self.table], self.person)
         persons[~match_conditions(self.table, cohort.where)] = NO_PERSON
-        return [name for name in names if varies_within(persons, self.table.identifier_column(name)[1])]
+        return [column for column in read if varies_within(persons, self.table.identifier_column(column.name)[1])]
 
     def draft(self, text: str) -> Draft:
         return Draft(text=text, report=self.report, warnings=[*self.table.warnings, *self.warnings])

@@ -7,7 +7,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.drafting.analysis_columns import AnalysisChoices, AnalysisColumns
 from appliance.drafting.cohort import Cohort
-from appliance.drafting.columns import Kind
+from appliance.drafting.columns import Column, Kind, format_columns
 from appliance.drafting.study_text import Target
 from appliance.protocol.versioning import PERSONS_VERSION
 
@@ -16,12 +16,9 @@ _UPGRADE = f"needs protocol {PERSONS_VERSION}; upgrade all nodes, and run p2pfl-
 
 
 def choose_per_person(
-    columns: AnalysisColumns, decisive: Sequence[str], cohort: Cohort, choices: AnalysisChoices, target: Target
+    columns: AnalysisColumns, read: Sequence[Column], cohort: Cohort, choices: AnalysisChoices, target: Target
 ) -> PerPerson | None:
-    """Return the rule, or None to keep all rows. Raises OperatorError.
-
-    ``decisive`` names the outcome, the time and the exposure, whose values an arbitrary row must not choose.
-    """
+    """Return the rule, or None to keep all rows. ``read`` has the analyses' columns. Raises OperatorError."""
     person = columns.person
     if choices.first or choices.last or choices.group:
         if target.protocol < PERSONS_VERSION:
@@ -38,21 +35,24 @@ def choose_per_person(
     if order := choices.first or choices.last:
         return _ordered(columns, "first" if choices.first else "last", order)
 
-    varying = columns.find_varying(decisive, cohort)
+    varying = columns.find_varying(read, cohort)
     if not varying:
         return PerPerson(id=person)
 
-    problem = f"the rows of one {person} differ in {', '.join(varying)}"
+    problem = f"the rows of one {person} differ in {format_columns(varying)}"
     orders = [column.name for column in columns.remaining_columns([person]) if column.kind in {Kind.DATE, Kind.NUMBER}]
     if columns.ask is not None and orders:
         end = columns.ask(f"In this table, {problem}. Keep which?", ("first", "last", "all"), None)
         if end != "all":
             return _ordered(columns, end, columns.ask(f"The {end} by which column?", orders, None))
+        columns.warnings.append(f"{_ALL_ROWS}.")
+        return None
 
     columns.warnings.append(
-        f"{problem}. {_ALL_ROWS}. To keep one row each, add --first COLUMN or --last COLUMN; to keep all, --no-group."
+        f"{problem}. The study keeps an arbitrary row of each person, which can bias the results. Choose the row with "
+        "--first COLUMN or --last COLUMN, or keep all rows with --no-group."
     )
-    return None
+    return PerPerson(id=person)
 
 
 def _ordered(columns: AnalysisColumns, end: str, given: str) -> PerPerson:

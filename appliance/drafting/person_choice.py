@@ -7,7 +7,14 @@ import numpy as np
 
 from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.jobs.job import Ask
-from appliance.tables.identifiers import count_persons, count_values, declared_id, find_identifiers, suggest_identifiers
+from appliance.tables.identifiers import (
+    count_persons,
+    count_values,
+    declared_id,
+    describe_persons,
+    find_identifiers,
+    suggest_identifiers,
+)
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys, normalize_value
 
@@ -28,22 +35,25 @@ class PersonChoice:
 
 def choose_person(tables: Sequence[Table], ask: Ask | None, *, label: str = "") -> PersonChoice:
     """Return the declared identifier, or else a suggestion for the first table. Raises OperatorError."""
-    declared = [name for name in map(declared_id, tables) if name]
-    if declared:
-        name = declared[0]
-        others = sorted({other for other in declared if normalize_value(other) != normalize_value(name)})
+    declaring = [table for table in tables if declared_id(table)]
+    if declaring:
+        name, *names = map(declared_id, declaring)
+        others = sorted({other for other in names if normalize_value(other) != normalize_value(name)})
         warnings = [f"another site declares {other} as its id. Have it mapped to {name} there." for other in others]
-        return PersonChoice(name=name, report=[("persons", f"{name}, as declared")], warnings=warnings)
+        return PersonChoice(name=name, report=[("persons", describe_persons(declaring[0], name))], warnings=warnings)
 
-    candidates = [name for name in find_identifiers(tables[0]) if name != label]
+    table = tables[0]
+    candidates = [name for name in find_identifiers(table) if name != label]
     if not candidates:
         return PersonChoice()
 
     name, *others = candidates
-    is_usable = all(_identifies_most_rows(table, name) for table in tables if table.find_columns([name]))
+    is_usable = all(_identifies_most_rows(each, name) for each in tables if each.find_columns([name]))
     if ask is not None:
-        answer = ask("Which column identifies a person?", [*candidates, _NONE], name if is_usable else _NONE)
-        return PersonChoice(name="" if answer == _NONE else answer)
+        name = ask("Which column identifies a person?", [*candidates, _NONE], name if is_usable else _NONE)
+        if name == _NONE:
+            return PersonChoice()
+        return PersonChoice(name=name, report=[("persons", describe_persons(table, name))])
     if not is_usable:
         text = (
             f"{name} is not used as the identifier, because many rows lack it or share one value. Each row counts as "
@@ -51,7 +61,7 @@ def choose_person(tables: Sequence[Table], ask: Ask | None, *, label: str = "") 
         )
         return PersonChoice(warnings=[text])
 
-    report = [("persons", f"{name}, by its name; declare it as id in node.toml")]
+    report = [("persons", f"{describe_persons(table, name)}; guessed from its name")]
     if others:
         report.append(("", f"other candidates for --group: {', '.join(others)}"))
     return PersonChoice(name=name, report=report)

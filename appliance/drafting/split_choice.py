@@ -14,7 +14,7 @@ from appliance.drafting.person_choice import PersonChoice, choose_person
 from appliance.drafting.study_text import Target, comment, pair
 from appliance.jobs.job import Ask
 from appliance.tables.copies import copy_warnings, count_copies
-from appliance.tables.identifiers import rank_name
+from appliance.tables.identifiers import describe_persons, rank_name
 from appliance.tables.name_patterns import name_words
 from appliance.tables.row_identity import identifying_columns
 from appliance.tables.table import Table
@@ -128,6 +128,8 @@ def draft_split(
         else:
             group = named
             warnings += _group_warnings(tables[0], group)
+            if choices.group and tables[0].find_columns([group.name]):
+                person.report.append(("persons", describe_persons(tables[0], group.name)))
 
     time = None
     if choices.time:

@@ -68,10 +68,9 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
     if choices.validate:
         _add_validation(analyses[-1], target)
 
-    decisive = [column.name for column in responses]
-    if outcome and choices.terms:  # the first term is the exposure
-        decisive.append(terms[0].name)
-    per_person = choose_per_person(columns, decisive, cohort, choices, target)
+    is_plain_count = choices.is_count and not by  # it declares a column, but does not read it
+    read = [] if is_plain_count else [*responses, *terms]
+    per_person = choose_per_person(columns, read, cohort, choices, target)
     columns.report.append(("rows", per_person.describe() if per_person else "each counts as another person"))
 
     used = [*declared.values()]

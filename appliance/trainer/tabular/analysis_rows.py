@@ -25,7 +25,7 @@ from appliance.tables.copies import copy_warnings
 from appliance.tables.csv_reader import CsvFile
 from appliance.tables.errors import UnlistedValueError
 from appliance.tables.file_formats import read_errors
-from appliance.tables.identifiers import count_values, may_identify
+from appliance.tables.identifiers import count_values, declared_id, describe_persons, may_identify
 from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
 from appliance.tables.table import Table
@@ -92,6 +92,7 @@ class TableRows:
 
         self._arrays: dict[str, NDArray[Any]] = {}
         self._is_kept = np.ones(sum(table.num_rows for table in self._tables), np.bool_)
+        self._person = ""
         self._person_warnings: list[str] = []
         shards = self._partition(data.shards, data.seed)
         self._select(shards[data.shard])
@@ -126,6 +127,7 @@ class TableRows:
 
     def keep_one_per_person(self, rule: PerPerson, options: Options) -> None:
         """Leave out each person's other rows in the cohort. All shards count, because a person may be in several."""
+        self._person = rule.id
         [whole] = self.split(1)
         columns = read_all_rows(whole, options)
         cohort = columns.subset(columns.matches(options.where))
@@ -209,6 +211,10 @@ class TableRows:
     def report(self) -> list[str]:
         """The warnings, then a line for each column that was read so far."""
         lines: list[str] = [report_warning(text) for text in self.warnings]
+        for table in self._tables:
+            person = declared_id(table) or self._person
+            if person and table.find_columns([person]):
+                lines.append(describe_persons(table, person))
         for column, missing in self._missing.items():
             present = self.count - missing
             line = f"{escape_unprintable(column)}: {present} values"

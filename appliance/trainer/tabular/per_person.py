@@ -6,8 +6,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.analysis.statistics.columns import Columns
-from appliance.analysis.statistics.methods import columns_by_key
 from appliance.analysis.statistics.options import PerPerson
+from appliance.common.absence_reasons import format_names
 from appliance.common.data_problems import DataError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
@@ -68,16 +68,16 @@ def _hash_rows(tables: Sequence[Table]) -> Hashes:
 def _describe_losses(name: str, persons: NDArray[np.int64], rule: PerPerson, cohort: Columns) -> Iterator[str]:
     if unknown := np.count_nonzero(persons == NO_PERSON):
         yield f"{unknown} rows without {name} are left out; give each of them an identifier"
-    if rule.order:
+    if rule.order or not has_repeats(persons):
         return
 
-    decisive = set[str]()
-    for analysis in cohort.options.analyses:
-        columns = columns_by_key(analysis)
-        decisive.update(columns[key] for key in ("outcome", "event", "time", "exposure") if key in columns)
-    if varying := sorted(column for column in decisive if varies_within(persons, cohort[column])):
+    options = cohort.options
+    read = set[str]()
+    for analysis in options.analyses:
+        read.update(options.used_columns(analysis), options.required_columns(analysis))
+    if varying := sorted(column for column in read if varies_within(persons, cohort[column])):
         yield (
-            f"the rows of one {name} differ in {', '.join(varying)}, but the study keeps an arbitrary one; "
+            f"the rows of one {name} differ in {format_names(varying)}, but the study keeps an arbitrary one; "
             "ask its author for first or last in per_person"
         )
 

@@ -151,15 +151,55 @@ def test_first_or_last_row_is_chosen_within_the_cohort(options, day):
     assert [value for value in kept(study, "day") if value >= low] == [day] * 60
 
 
-def test_varying_outcome_keeps_all_rows_with_a_warning_unless_the_user_chooses(monkeypatch):
+def test_varying_outcome_keeps_one_row_with_a_warning_unless_the_user_chooses(monkeypatch):
     write_visits()
     study, result = draft(f"{STATISTICS} --label died --term weight --yes")
-    assert len(kept(study)) == 720
+    assert len(kept(study)) == 60
     assert "--last" in result.stderr
     assert "per_person" in draft(f"{STATISTICS} --label died --where day>=330")[0].task.options
 
     answer(monkeypatch, "patient_id", "last", "day")
     assert sum(kept(draft(f"{STATISTICS} --label died --term weight")[0], "died")) == 30
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [
+        ("--term disease --term weight", True),
+        ("", True),
+        ("--term disease --term weight --first day", False),
+        ("--term disease --term weight --where day<=0", False),
+        ("--term disease --where disease=flu --where disease=gout", False),
+        ("--count", False),
+    ],
+)
+def test_draft_and_review_warn_if_any_column_of_an_analysis_varies(options, warns):
+    write_visits()
+    study, result = draft(f"{STATISTICS} {options} --yes")
+    assert ("--first" in result.stderr) == warns
+    assert "60 persons in 720 rows" in result.stdout
+
+    report = "\n".join(load_rows(study.task, TABLE).report)
+    assert ("first or last" in report) == warns
+    assert "60 persons in 720 rows" in report
+
+
+@pytest.mark.parametrize("options", [f"{STATISTICS} --count", "--label died"])
+@pytest.mark.parametrize(("declaration", "warnings"), [((), 1), (("--id", "nr"), 0), (("--id", ""), 0)])
+def test_draft_asks_for_the_identifier_once_until_it_is_declared(options, declaration, warnings):
+    write_visits("nr")
+    init(*declaration)
+    _, result = draft(f"{options} --yes")
+    assert result.stderr.count("[data.table]") == warnings
+
+
+@pytest.mark.parametrize("options", [STATISTICS, f"{STATISTICS} --count", "--label died"])
+@pytest.mark.parametrize("name", ["account", "patient_id"])
+def test_long_identifier_that_no_study_reads_as_a_number_loses_no_digits(options, name):
+    rows = {name: 4000125000001 + 7 * pd.RangeIndex(200), "age": pd.RangeIndex(200) % 61, "died": [0, 1] * 100}
+    pd.DataFrame(rows).assign(claim_id=9000125000001 + 3 * pd.RangeIndex(200)).to_csv("t.csv", index=False)
+    init("--id", name)
+    assert "digits" not in draft(f"{options} --yes")[1].stderr
 
 
 def test_sites_declaration_applies_whatever_the_study_calls_a_person():
