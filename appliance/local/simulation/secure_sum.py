@@ -83,7 +83,7 @@ class SimulatedSum:
         total = np.zeros(layout.words - layout.header.size, np.uint32)
         rounding = random.Random(f"{plan.study.training.seed} {plan.round}")  # noqa: S311 - not a secret
         parts = [slice(0, layout.header.size)]
-        parts += [slice(block.start, block.stop) for block in layout.blocks]
+        parts += [slice(block.start, block.stop) for block in layout.blocks()]
 
         for site, encoder in self._encoders.items():
             vector = encoder.vector(site, self.reports, ranges, num_trainers, random=rounding.randbytes)

@@ -76,7 +76,7 @@ def test_small_tensors_statistics_and_counters_stay_exact(compression):
 @each_width
 def test_any_changed_word_invalidates_the_sum(compression):
     round_, rng = sum_of(noise(4), compression), np.random.default_rng(0)
-    total, blocks = round_.total(), round_.layout.blocks
+    total, blocks = round_.total(), list(round_.layout.blocks())
     edges = [index for block in blocks for index in (block.start, block.stop - 2, block.stop - 1)]
     for index in [*edges, *rng.integers(blocks[0].start, total.size, 40)]:
         changed = total.copy()
