@@ -31,7 +31,7 @@ class ShardedSum:
 
     Attributes:
         masked: this node's masked update, once it is ready; None if it has none.
-        statements: the verified digest of each shard that this node has.
+        statements: the digest that the owner has signed, for each shard that this node has.
         silent_member: the member on which this node gave up, while summing its shard.
     """
 
@@ -202,12 +202,17 @@ class ShardedSum:
         return content
 
     async def _gather(self, owner: NodeName, shard: range, file: IncomingFile, transfer: Transfer) -> None:
-        """Pull an owner's shard of the sum into ``file``, and verify its signed digest. Raises TransferError."""
+        """Pull an owner's shard of the sum into ``file``, and verify its statement. Raises TransferError.
+
+        Only the leader hashes the shard. Another node's sum counts only if it has the digest that the leader proposes.
+        """
+        is_leader = self._node == self.cohort.leader
         hasher = hashlib.sha256()
         request = BlobRequest(kind="sum", id=self.cohort_id, start=0, stop=STATEMENT_BYTES + len(shard))
 
         def store(offset: int, chunk: bytes) -> None:
-            hasher.update(chunk)
+            if is_leader:
+                hasher.update(chunk)
             file.write_at(offset, chunk)
 
         async with self._blobs.reader(owner, request, transfer, self._awaits) as reader:
@@ -217,7 +222,7 @@ class ShardedSum:
                 chunk = await reader.read_exactly(min(CHUNK_BYTES, shard.stop - offset))
                 await asyncio.to_thread(store, offset, chunk)
 
-        if statement.digest != f"sha256:{hasher.hexdigest()}":
+        if is_leader and statement.digest != f"sha256:{hasher.hexdigest()}":
             raise TransferError(owner, "sent a shard that does not match its signed digest")
         self.statements[owner] = statement
 
