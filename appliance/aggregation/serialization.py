@@ -306,7 +306,7 @@ def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
     return parse(content, *model_layouts(layout))
 
 
-def network_arrays(model: bytes) -> Arrays:
+def network_arrays(model: bytes | memoryview) -> Arrays:
     """Return the tensors of a global model, without the server optimizer's state. Raises RemoteError."""
     layout = read_network_layout(model)
     arrays = parse_model(model, layout)

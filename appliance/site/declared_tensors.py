@@ -20,8 +20,9 @@ from appliance.aggregation.serialization import (
 )
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import compute_digest
+from appliance.common.zero_copy import Buffer
 from appliance.protocol.model_metadata import TensorRole
-from appliance.site.float32_conversion import dtype_name, is_integer_dtype
+from appliance.site.float32_conversion import dtype_name, is_integer_dtype, split_tensor
 
 
 class DeclaredTensors:
@@ -93,7 +94,13 @@ class DeclaredTensors:
         return {name: _tensor_digest(name, value) for name, value in frozen.items()}
 
     def initial_model(self, untrained: Arrays, given: bytes | None, metadata: Metadata | None = None) -> bytes:
-        """Return a study's initial model with its description.
+        """Return the bytes of ``initial_tensors``."""
+        return serialize_arrays(*self.initial_tensors(untrained, given, metadata))
+
+    def initial_tensors(
+        self, untrained: Arrays, given: bytes | memoryview | None, metadata: Metadata | None = None
+    ) -> tuple[Arrays, Metadata]:
+        """Return the tensors of a study's initial model, and its metadata with their description.
 
         Args:
             untrained: the initial values of the exchanged tensors. It needs only the tensors that ``given`` lacks.
@@ -108,7 +115,7 @@ class DeclaredTensors:
 
         description = self._describe(arrays, origin)
         metadata = metadata or {}
-        return serialize_arrays(arrays, {**metadata, **description.to_metadata()})
+        return arrays, {**metadata, **description.to_metadata()}
 
     def _describe(self, arrays: Arrays, origin: Description | None) -> Description:
         """Return the description of an initial model. ``origin`` describes the model that it continues, if any."""
@@ -162,7 +169,7 @@ class DeclaredTensors:
             inherited.append(TensorDescription(name=tensor.name, dtype=tensor.dtype, role=role))
         return inherited, True
 
-    def _tensors_from_given(self, untrained: Arrays, given: bytes, origin: Description | None) -> Arrays:
+    def _tensors_from_given(self, untrained: Arrays, given: bytes | memoryview, origin: Description | None) -> Arrays:
         """Return the tensors of a study that starts from ``given``. The study may freeze or unfreeze layers."""
         arrays = network_arrays(given)
         added = {name: untrained[name] for name in self._shapes if name not in arrays}
@@ -192,7 +199,7 @@ class DeclaredTensors:
                 del combined[name]
         return combined
 
-    def check(self, model: bytes, *, compares_shapes: bool = True) -> Description | None:
+    def check(self, model: Buffer, *, compares_shapes: bool = True) -> Description | None:
         """Verify that a study's model belongs to this network. Return the model's description, if it has any."""
         shapes = {tensor.name: tensor.shape for tensor in read_network_layout(model)}
         if self.tensors and compares_shapes:  # a program need not declare its tensors
@@ -261,10 +268,19 @@ def _tensor_digest(name: str, value: Any) -> bytes:
 
     Real numbers are hashed as float32, so that the same weights have one digest in any dtype that holds them.
     """
+    if getattr(value, "is_meta", False):
+        raise OperatorError(f"the frozen tensor {name} is a meta tensor, so sites can't compare its values")
+
+    shape = list(np.shape(value))
+    hasher = hashlib.sha256(f"{name!r} {shape}".encode())
+    for part in split_tensor(value):
+        hasher.update(_hashed_bytes(part))
+    return hasher.digest()
+
+
+def _hashed_bytes(value: Any) -> memoryview:
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor):
-        if value.is_meta:
-            raise OperatorError(f"the frozen tensor {name} is a meta tensor, so sites can't compare its values")
         value = value.detach().to_dense().cpu()
         if value.is_quantized:
             value = value.dequantize()
@@ -275,12 +291,7 @@ def _tensor_digest(name: str, value: Any) -> bytes:
     array = np.asarray(value)
     dtype = "<f4" if array.dtype.kind == "f" else None
     array = np.ascontiguousarray(array, dtype)
-
-    shape = list(np.shape(value))
-    hasher = hashlib.sha256(f"{name!r} {shape}".encode())
-    raw_bytes = array.reshape(-1).view(np.uint8)
-    hasher.update(raw_bytes.data)
-    return hasher.digest()
+    return array.reshape(-1).view(np.uint8).data
 
 
 def _combined_digest(digests: Mapping[str, bytes], *, without: Collection[str]) -> str:

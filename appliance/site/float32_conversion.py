@@ -1,6 +1,8 @@
 """Converts tensors to float32, the wire format, and back. Rejects values that would change by more than rounding."""
 
+import math
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -14,10 +16,34 @@ _REAL_KINDS = "fiub"
 _ONLY_REAL_NUMBERS = "sites exchange only real numbers, as float32"
 _MAX_INTEGER = 2**62
 """The upper bound for 64-bit integers. A float64 can't represent their true maximum."""
+_PART_VALUES = 2**18
 
 
 def is_integer_dtype(dtype: str) -> bool:
     return dtype in _INTEGER_DTYPES
+
+
+def split_tensor(value: Any) -> Iterator[Any]:
+    """Yield a tensor's consecutive parts in row-major order, so that no conversion needs a copy of the whole."""
+    if not _can_split(value) or math.prod(value.shape) <= _PART_VALUES:
+        yield value
+        return
+
+    rows = _PART_VALUES // math.prod(value.shape[1:])
+    if not rows:
+        for index in range(len(value)):
+            yield from split_tensor(value[index])
+        return
+    for start in range(0, len(value), rows):
+        yield value[start : start + rows]
+
+
+def _can_split(value: Any) -> bool:
+    """Subclasses, such as the packed weights of a quantization library, may not support slicing."""
+    torch = sys.modules.get("torch")
+    if torch is not None and type(value) in (torch.Tensor, torch.nn.Parameter):
+        return value.layout is torch.strided and not value.is_quantized
+    return type(value) is np.ndarray
 
 
 def to_float32(name: str, value: Any) -> NDArray[np.float32]:

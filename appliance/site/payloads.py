@@ -3,21 +3,54 @@
 import json
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+import numpy as np
 import safetensors.numpy
 
 from appliance.aggregation.model_description import TensorDescription, read_description
-from appliance.aggregation.serialization import STATE_PREFIX, serialize_arrays
+from appliance.aggregation.serialization import STATE_PREFIX, Metadata, data_size, encode_header, parse, read_layout
 from appliance.common.errors import OperatorError
-from appliance.site.float32_conversion import from_float32, to_float32
+from appliance.common.zero_copy import join
+from appliance.protocol.model_metadata import TensorLayout
+from appliance.site.float32_conversion import from_float32, split_tensor, to_float32
+from appliance.site.mapped_file import Content, store, writable_copy
 
 Weights = dict[str, Any]
+_MIN_STORED_VALUES = 2**12
+
+
+class EncodedWeights:
+    """A state dict as float32 safetensors bytes. Iterating converts them chunk by chunk, and raises OperatorError."""
+
+    def __init__(self, weights: Mapping[str, Any], metadata: Metadata | None = None) -> None:
+        self._weights = dict(sorted(weights.items()))
+        layout = tuple(
+            TensorLayout(name=name, dtype="F32", shape=tuple(np.shape(value))) for name, value in self._weights.items()
+        )
+        self._header = encode_header(layout, metadata)
+        self._size = len(self._header) + data_size(layout)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[bytes | memoryview]:
+        yield self._header
+        for name, value in self._weights.items():
+            for part in split_tensor(value):
+                yield _bytes_of(to_float32(name, part))
+
+    def __bytes__(self) -> bytes:
+        return join(self, len(self))
+
+    def copy(self) -> Content:
+        """Return the bytes of the tensors' present values."""
+        return store(self, len(self))
 
 
 def decode_weights(
-    content: bytes, declared: Mapping[str, TensorDescription] = {}, *, restores_dtypes: bool = False
+    content: Content, declared: Mapping[str, TensorDescription] = {}, *, restores_dtypes: bool = False
 ) -> Weights:
     """Load a model's tensors, excluding strategy state: PyTorch tensors if torch is imported, else NumPy arrays.
 
@@ -25,10 +58,14 @@ def decode_weights(
         declared: this program's tensors. Their order and dtypes take precedence over the model's description.
         restores_dtypes: whether to convert the tensors from float32 to their dtypes.
     """
-    if "torch" in sys.modules:
-        tensors = _load_torch(content)
+    tensors: Weights
+    torch = sys.modules.get("torch")
+    if isinstance(content, bytes):  # a program's own bytes may have any dtype
+        tensors = _load_torch(content) if torch else safetensors.numpy.load(content)
     else:
-        tensors = safetensors.numpy.load(content)
+        tensors = parse(writable_copy(content), read_layout(content))
+        if torch:
+            tensors = {name: torch.from_numpy(array) for name, array in tensors.items()}
 
     described = dict(declared)
     if description := read_description(content):
@@ -39,12 +76,11 @@ def decode_weights(
     undescribed = sorted(tensors.keys() - described.keys())
     weights: Weights = {}
     for name in [*described, *undescribed]:
-        if name not in tensors or name.startswith(STATE_PREFIX):
-            continue
-        if restores_dtypes and name in described:
-            weights[name] = from_float32(tensors[name], described[name].dtype)
-        else:
+        if name in tensors and not name.startswith(STATE_PREFIX):
             weights[name] = tensors[name]
+    if restores_dtypes:
+        dtypes = {name: tensor.dtype for name, tensor in described.items() if name in weights}
+        weights |= _convert(weights, dtypes)
 
     tied = description.tied if description and description.tied else {}
     for name, first_name in tied.items():
@@ -53,11 +89,46 @@ def decode_weights(
     return weights
 
 
-def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes:
+def _convert(weights: Weights, dtypes: Mapping[str, str]) -> Weights:
+    """Return those float32 tensors that have another dtype, converted. Large ones share one file."""
+    converted = {}
+    empty = {}
+    for name, dtype in dtypes.items():
+        tensor = weights[name]
+        if math.prod(tensor.shape) < _MIN_STORED_VALUES:
+            converted[name] = from_float32(tensor, dtype)
+        elif (sample := from_float32(tensor[:0], dtype)).dtype != tensor.dtype:
+            empty[name] = sample
+
+    def chunks() -> Iterator[memoryview]:
+        for name in names:
+            for part in split_tensor(weights[name]):
+                yield _bytes_of(from_float32(part, dtypes[name]))
+
+    names = sorted(empty, key=lambda name: empty[name].itemsize, reverse=True)  # this order aligns every tensor
+    sizes = {name: math.prod(weights[name].shape) * empty[name].itemsize for name in names}
+    unread = writable_copy(store(chunks(), sum(sizes.values())))
+    for name, size in sizes.items():
+        values = np.frombuffer(unread[:size], np.uint8)
+        unread = unread[size:]
+        if not isinstance(empty[name], np.ndarray):
+            values = sys.modules["torch"].from_numpy(values)
+        converted[name] = values.view(empty[name].dtype).reshape(weights[name].shape)
+    return converted
+
+
+def _bytes_of(tensor: Any) -> memoryview:
+    """Return the bytes of a contiguous NumPy array or PyTorch tensor."""
+    flat = tensor.reshape(-1)
+    if not isinstance(flat, np.ndarray):
+        flat = flat.view(sys.modules["torch"].uint8).numpy()
+    content: memoryview = flat.view(np.uint8).data
+    return content
+
+
+def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes | EncodedWeights:
     """Return a state dict as float32 safetensors bytes. Bytes are returned unchanged."""
-    if isinstance(weights, bytes):
-        return weights
-    return serialize_arrays({name: to_float32(name, value) for name, value in weights.items()})
+    return weights if isinstance(weights, bytes) else EncodedWeights(weights)
 
 
 def encode_metrics(metrics: Mapping[str, Any], samples: int) -> bytes:

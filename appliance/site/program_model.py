@@ -14,8 +14,8 @@ from appliance.aggregation.serialization import Arrays, network_arrays, read_lay
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
-from appliance.site.float32_conversion import to_float32
-from appliance.site.payloads import Weights, decode_weights, encode_weights
+from appliance.site.mapped_file import Content
+from appliance.site.payloads import EncodedWeights, Weights, decode_weights, encode_weights
 from appliance.site.tied_tensors import find_tied, without_tied
 
 
@@ -44,7 +44,7 @@ class ProgramModel:
         # A state dict shares memory with the model, and a later study must not start from trained weights.
         self._initial_weights = _copy_arrays(weights, self.declared)
         _ = self.declared.frozen_digests  # cached while the frozen tensors have their original values
-        self._original_frozen: Weights = {}
+        self._original_frozen: dict[str, Content] = {}
         self._tensor_order = list(weights)
         self._own_ties = find_tied({name: weights[name] for name in self.declared.tensors})
         self._base_ties: Mapping[str, str] = {}
@@ -52,7 +52,7 @@ class ProgramModel:
         self.has_initial_weights = initial is not None
         self.has_declared_tensors = self.has_initial_weights or statistics is not None or frozen is not None
 
-    def weights(self, base: bytes, *, restores_dtypes: bool = False) -> Weights:
+    def weights(self, base: Content, *, restores_dtypes: bool = False) -> Weights:
         """Return the tensors that the program must load.
 
         If an earlier study has replaced frozen tensors that ``base`` lacks, the result has their original values.
@@ -63,17 +63,19 @@ class ProgramModel:
 
         # Save the frozen tensors that the program is about to overwrite for the first time.
         unsaved = weights.keys() - self._original_frozen.keys()
-        for name in frozen.keys() & unsaved:
-            self._original_frozen[name] = _copy_tensor(frozen[name])
+        if originals := {name: frozen[name] for name in frozen.keys() & unsaved}:
+            self._original_frozen |= dict.fromkeys(originals, EncodedWeights(originals).copy())
 
-        for name, original in self._original_frozen.items():
-            if name not in weights:
-                weights[name] = _copy_tensor(original)
+        lacking = {id(content): content for name, content in self._original_frozen.items() if name not in weights}
+        for content in lacking.values():
+            weights = decode_weights(content) | weights
 
         ordered = {name: weights[name] for name in self._tensor_order if name in weights}
         return ordered | weights  # the tensors that ``initial`` lacks come last
 
-    def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None, *, may_tie: bool = True) -> bytes:
+    def initial_model(
+        self, base: Content, weights: Mapping[str, Any] | None = None, *, may_tie: bool = True
+    ) -> Content:
         """Return a study's initial model.
 
         Args:
@@ -93,11 +95,12 @@ class ProgramModel:
         try:
             if may_tie:
                 declared = declared.without_tied(_read_ties(base) if base else ties)
-            return declared.initial_model(untrained, given=base or None, metadata=self._metadata)
+            arrays, metadata = declared.initial_tensors(untrained, memoryview(base) if base else None, self._metadata)
         except RemoteError as error:
             raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
+        return EncodedWeights(arrays, metadata).copy()
 
-    def check(self, base: bytes, study: Mapping[str, Any], *, compares_shapes: bool = True) -> list[str]:
+    def check(self, base: Content, study: Mapping[str, Any], *, compares_shapes: bool = True) -> list[str]:
         """Verify that a round's base model belongs to this program, and return warnings."""
         try:
             self._base_ties = _read_ties(base)
@@ -125,7 +128,7 @@ class ProgramModel:
             warnings.append(unknown_roles_warning(strategy))
         return warnings
 
-    def _find_unrecognized_statistics(self, base: bytes) -> list[str]:
+    def _find_unrecognized_statistics(self, base: Content) -> list[str]:
         """Return the names of this program's statistics that have another role in the base model."""
         names = []
         for tensor in read_layout_with_roles(base):
@@ -134,7 +137,9 @@ class ProgramModel:
                 names.append(tensor.name)
         return names
 
-    def encode_update(self, weights: Mapping[str, Any] | bytes, read_base: Callable[[], bytes]) -> bytes:
+    def encode_update(
+        self, weights: Mapping[str, Any] | bytes, read_base: Callable[[], Content]
+    ) -> bytes | EncodedWeights:
         """Return trained weights as an update, which has a frozen tensor only if the base model has it."""
         if self._base_ties:
             weights = decode_weights(weights) if isinstance(weights, bytes) else weights
@@ -144,13 +149,13 @@ class ProgramModel:
         if isinstance(weights, bytes) or not frozen:
             return encode_weights(weights)
 
-        base = network_arrays(read_base())
+        base = network_arrays(memoryview(read_base()))
         trained = {name: value for name, value in weights.items() if name not in frozen}
         frozen_in_base = {name: base[name] for name in frozen if name in base}
         return encode_weights(trained | frozen_in_base)
 
 
-def _read_ties(model: bytes) -> dict[str, str]:
+def _read_ties(model: Content) -> dict[str, str]:
     """Return the names of tied tensors that a model leaves out. An export has them all."""
     description = read_description(model)
     if description is None or not description.tied:
@@ -159,11 +164,6 @@ def _read_ties(model: bytes) -> dict[str, str]:
     return {name: first_name for name, first_name in description.tied.items() if name not in stored}
 
 
-def _copy_tensor(value: Any) -> Any:
-    if hasattr(value, "detach"):  # a PyTorch tensor
-        return value.detach().clone()
-    return copy.deepcopy(value)
-
-
 def _copy_arrays(weights: Mapping[str, Any], declared: DeclaredTensors) -> Arrays:
-    return {name: to_float32(name, weights[name]).copy() for name in declared.tensors}
+    content = EncodedWeights({name: weights[name] for name in declared.tensors}).copy()
+    return network_arrays(memoryview(content))

@@ -27,15 +27,19 @@ def find_tied(weights: Mapping[str, Any]) -> dict[str, str]:
 def without_tied(weights: Mapping[str, Any], tied: Mapping[str, str]) -> dict[str, Any]:
     """Return the weights without the further names. Raises OperatorError if that would drop other values."""
     for name, first_name in tied.items():
-        if name in weights and first_name in weights:
-            values = to_float32(name, weights[name])
-            first_values = to_float32(first_name, weights[first_name])
-            if not np.array_equal(values, first_values, equal_nan=True):
-                raise OperatorError(
-                    f"the tensors {first_name} and {name} differ, but share their memory in the study's initial model; "
-                    "if they are separate tensors, start a study whose initial model has copies of them"
-                )
+        if name in weights and first_name in weights and not _are_equal(name, weights[name], weights[first_name]):
+            raise OperatorError(
+                f"the tensors {first_name} and {name} differ, but share their memory in the study's initial model; "
+                "if they are separate tensors, start a study whose initial model has copies of them"
+            )
     return {name: value for name, value in weights.items() if name not in tied}
+
+
+def _are_equal(name: str, value: Any, other: Any) -> bool:
+    memory = _memory_of(value)
+    if memory is not None and memory == _memory_of(other):
+        return True
+    return np.array_equal(to_float32(name, value), to_float32(name, other), equal_nan=True)
 
 
 def _memory_of(value: Any) -> Hashable | None:

@@ -10,7 +10,8 @@ from typing import Any, Protocol
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.protocol.versioning import TIED_TENSORS_VERSION
-from appliance.site.connection import Ending, FailureKind, Requester
+from appliance.site.connection import Body, Ending, FailureKind, Requester
+from appliance.site.mapped_file import Content
 from appliance.site.payloads import encode_metrics, encode_weights, to_count
 from appliance.site.program_model import ProgramModel
 
@@ -34,7 +35,7 @@ class Result:
         metrics: the result of ``encode_metrics``; empty if there are no metrics.
     """
 
-    weights: bytes
+    weights: Body
     query: Mapping[str, Any] = field(default_factory=dict)
     statistics: Mapping[str, bytes] = field(default_factory=dict)
     metrics: bytes = b""
@@ -107,10 +108,10 @@ class Work:
         """Return ``weights`` in the dtypes of ``initial``. The mean of integers is rounded."""
         return self._model.weights(self._read_base(), restores_dtypes=True)
 
-    def _read_base(self) -> bytes:
+    def _read_base(self) -> Content:
         if self.base is None:
             raise OperatorError("a new study has no model yet: pass the untrained weights as site.work(initial=...)")
-        return self._site.ask("GET", f"/v1/models/{self.base}")
+        return self._site.download(self.base)
 
     def progress(self, share: float, problem: str = "") -> Ending:
         """Report the fraction done, 0 to 1. Return whether training must pause or stop.
@@ -180,7 +181,7 @@ class Work:
         result = Result(weights=self._encode(weights), query=query, statistics=statistics, metrics=report)
         return self._send(result)
 
-    def _encode(self, weights: Mapping[str, Any] | bytes) -> bytes:
+    def _encode(self, weights: Mapping[str, Any] | bytes) -> Body:
         if self.kind == INITIAL_MODEL and not isinstance(weights, bytes):
             base = self._read_base() if self.base else b""
             return self._model.initial_model(base, weights, may_tie=may_tie(self.order))

@@ -1,6 +1,7 @@
 """The loop ``for work in site.work()``, which outlasts pauses, missed deadlines, other studies and node restarts."""
 
 import contextlib
+import dataclasses
 import json
 import logging
 import threading
@@ -9,10 +10,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.ids import compute_digest
+from appliance.common.zero_copy import hash_buffer
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND
 from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
+from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
+from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
 from appliance.site.work import Result, Work, may_tie, send_result
 
@@ -47,7 +50,7 @@ class WorkIterator:
             work = Work(node, order, model)
             try:
                 if work.kind == INITIAL_MODEL and model.has_initial_weights:
-                    work.submit(self._initial_model(work))
+                    send_result(node, work.number, Result(weights=self._initial_model(work)))
                     continue
 
                 if work.kind != INITIAL_MODEL and model.has_declared_tensors:
@@ -60,8 +63,8 @@ class WorkIterator:
             return work
         raise StopIteration
 
-    def _initial_model(self, work: Work) -> bytes:
-        base = self._orders.node.model(work.base) if work.base else b""
+    def _initial_model(self, work: Work) -> Content:
+        base = self._orders.node.download(work.base) if work.base else b""
         return self._model.initial_model(base, may_tie=may_tie(work.order))
 
     def _check_base(self, work: Work) -> None:
@@ -69,7 +72,7 @@ class WorkIterator:
         if not work.base:
             return
 
-        base = self._orders.node.model(work.base)
+        base = self._orders.node.download(work.base)
         # Unlike the loop, ``next`` returns the work of studies with other tensors.
         warnings = self._model.check(base, work.study, compares_shapes=False)
         for warning in warnings:
@@ -146,15 +149,15 @@ class WorkLoop:
         self.unsent = None
         return is_same
 
-    def _fetch_base(self, node: Connection, order: Mapping[str, Any]) -> bytes | None:
+    def _fetch_base(self, node: Connection, order: Mapping[str, Any]) -> Content | None:
         """Return the base model, or the initial model to submit; empty if there is neither.
 
         Fail the work and return None if the model is unusable.
         """
         name = order["study"]["name"]
-        base = None
+        base: Content | None = None
         try:
-            base = b"" if order["base"] is None else node.model(order["base"])
+            base = b"" if order["base"] is None else node.download(order["base"])
             if order["kind"] == INITIAL_MODEL:
                 if not self.model.has_initial_weights:
                     return base
@@ -257,14 +260,14 @@ class _LoopWork(Work):
         latest_progress: the fraction done and the problem that the program last reported. Heartbeats repeat them.
     """
 
-    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], base: bytes) -> None:
+    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], base: Content) -> None:
         super().__init__(loop.node, order, loop.model)
         self._loop = loop
         self._base = base
         self._was_told_to_end = False
         self.latest_progress = 0.0, ""
 
-    def _read_base(self) -> bytes:
+    def _read_base(self) -> Content:
         return self._base or super()._read_base()
 
     def progress(self, share: float, problem: str = "") -> Ending:
@@ -302,6 +305,8 @@ class _LoopWork(Work):
             if self._was_told_to_end or self.kind == INITIAL_MODEL:
                 log.warning("%s: %s, so the result is dropped", _format_order(self.order), cause)
             else:
+                if isinstance(result.weights, EncodedWeights):  # the program will change its tensors
+                    result = dataclasses.replace(result, weights=result.weights.copy())
                 self._loop.unsent = self.order, result
                 text = "%s: %s, so the result is dropped, unless the node requests the same work again"
                 log.warning(text, _format_order(self.order), cause)
@@ -321,8 +326,10 @@ class _InitialEvaluation(_LoopWork):
             program reports none for ``describe``.
     """
 
-    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes, kind: str = STATISTICS_ROUND) -> None:
-        digest = compute_digest(initial)
+    def __init__(
+        self, loop: WorkLoop, order: Mapping[str, Any], initial: Content, kind: str = STATISTICS_ROUND
+    ) -> None:
+        digest = hash_buffer(initial)
         super().__init__(loop, {**order, "kind": kind, "base": digest}, initial)
         self.initial = initial
         self.is_submitted = False

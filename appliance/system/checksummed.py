@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+import mmap
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TypeVar
@@ -9,7 +10,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from appliance.system.files import quarantine, read_if_exists, write_atomically
+from appliance.system.files import quarantine, read_if_exists, state_errors, write_atomically
 
 T = TypeVar("T")
 
@@ -42,16 +43,16 @@ def write_checksummed(path: Path, magic: bytes, *parts: bytes | memoryview) -> N
 
 
 def read_checksummed(
-    path: Path, magic: bytes, decode: Callable[[memoryview], T], *, related: Iterable[Path] = ()
+    path: Path, magic: bytes, decode: Callable[[memoryview], T], *, related: Iterable[Path] = (), is_large: bool = False
 ) -> T | Absent | None:
     """Read a file written by ``write_checksummed`` and return the result of ``decode``, or None if there is no file.
 
     An unreadable file is quarantined, after the ``related`` files that it refers to. It is either corrupt or was
     written by another version of this program: its magic line differs, or ``decode`` raises a msgspec error.
 
-    Raises StateError.
+    With ``is_large``, the file is mapped instead of loaded. Raises StateError.
     """
-    content = read_if_exists(path)
+    content = _map_if_exists(path) if is_large else read_if_exists(path)
     if content is None:
         return None
 
@@ -90,3 +91,11 @@ def read_or_default(default: T, path: Path, magic: bytes, decode: Callable[[memo
         log.warning("%s", result.reason)
         return default
     return default if result is None else result
+
+
+def _map_if_exists(path: Path) -> mmap.mmap | bytes | None:
+    with state_errors("read", path):
+        if not path.exists() or not path.stat().st_size:  # an empty file can't be mapped
+            return read_if_exists(path)
+        with path.open("rb") as file:
+            return mmap.mmap(file.fileno(), length=0, access=mmap.ACCESS_READ)

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import SITE_VARIABLE, Site
-from appliance.site.order_source import CHECKPOINTS_VARIABLE, SCRIPT_EPOCHS_KEY, STUDY_VARIABLE
+from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
+from appliance.site.order_source import SCRIPT_EPOCHS_KEY, STUDY_VARIABLE
 from appliance.site.payloads import to_count, to_number
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore, forked_random_state
 from appliance.site.pytorch.ranks import Ranks

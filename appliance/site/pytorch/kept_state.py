@@ -115,7 +115,7 @@ class KeptStateStore:
 
     def restore(self, round_: int) -> None:
         path = self._path(round_)
-        states = read_checksummed(path, _MAGIC, decode_state)
+        states = read_checksummed(path, _MAGIC, decode_state, is_large=True)
         if states is None:
             raise OperatorError(f"{path} was removed")
         if isinstance(states, Absent):

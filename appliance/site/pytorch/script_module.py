@@ -11,6 +11,7 @@ from torch.nn.modules.loss import _Loss
 from torch.nn.parallel import DistributedDataParallel
 
 from appliance.common.errors import OperatorError
+from appliance.site.float32_conversion import split_tensor
 
 _COMPILED_PART = "_orig_mod."
 """What ``torch.compile`` inserts into a state dict's keys."""
@@ -111,7 +112,7 @@ class ScriptModule:
         sums = {}
         for name, tensor in self.frozen.items():
             if isinstance(tensor, nn.Parameter):
-                total = tensor.detach().float().sum().item()
+                total = sum(part.detach().float().sum().item() for part in split_tensor(tensor))
                 sums[name] = repr(total)
         return sums
 

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.site.order_source import CHECKPOINTS_VARIABLE, STUDY_VARIABLE
+from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
+from appliance.site.order_source import STUDY_VARIABLE
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import bootstrap

@@ -18,9 +18,13 @@ from appliance.site.payloads import encode_weights
 from appliance.site.program_model import ProgramModel
 
 
+def encoded(weights):
+    return bytes(encode_weights(weights))
+
+
 def round_trip(value: Any) -> NDArray[np.float32]:
     """Return a tensor as the node decodes it."""
-    decoded: NDArray[np.float32] = safetensors.numpy.load(encode_weights({"w": value}))["w"]
+    decoded: NDArray[np.float32] = safetensors.numpy.load(encoded({"w": value}))["w"]
     assert decoded.dtype == np.float32
     return decoded
 
@@ -110,7 +114,7 @@ def test_torch_tensor_round_trips(value: torch.Tensor) -> None:
 
 def test_tied_weights_are_encoded_under_both_names() -> None:
     tied = torch.nn.Parameter(torch.arange(4.0))
-    decoded = safetensors.numpy.load(encode_weights({"first": tied, "second": tied}))
+    decoded = safetensors.numpy.load(encoded({"first": tied, "second": tied}))
     np.testing.assert_array_equal(decoded["first"], decoded["second"])
 
 
@@ -127,5 +131,5 @@ def test_mean_returns_to_its_dtype(dtype, expected):
 
 def test_node_uses_the_base_whatever_a_program_answers():
     base = ProgramModel({"w": np.ones(2), "v": np.ones(2)}, ["v"]).initial_model(b"")
-    untrained = encode_weights({"w": np.zeros(2), "v": np.zeros(2)})
+    untrained = encoded({"w": np.zeros(2), "v": np.zeros(2)})
     assert b"".join(with_weights_of(base, untrained)) == base

@@ -10,6 +10,10 @@ from appliance.site.program_model import ProgramModel
 STUDY = {"aggregation": {"strategy": "fedavgm"}}
 
 
+def encoded(weights):
+    return bytes(encode_weights(weights))
+
+
 def network():
     return {"backbone": np.full(2, 10.0), "head": np.zeros(2)}
 
@@ -17,7 +21,7 @@ def network():
 def test_program_gets_its_own_frozen_weights_back_after_a_follow_up_study():
     own = network()
     program = ProgramModel(own, (), {"backbone": own["backbone"]})
-    follow_up = program.initial_model(encode_weights({"backbone": np.full(2, 12.0), "head": np.ones(2)}))
+    follow_up = program.initial_model(encoded({"backbone": np.full(2, 12.0), "head": np.ones(2)}))
     for model, expected in ((follow_up, 12), (program.initial_model(b""), 10), (follow_up, 12)):
         assert program.check(model, STUDY) == []
         for name, values in program.weights(model).items():
@@ -31,12 +35,12 @@ def test_layer_that_only_one_of_two_sites_freezes_is_refused():
     with pytest.raises(OperatorError, match="backbone"):
         freezes.check(trains.initial_model(b""), STUDY)
     with pytest.raises(OperatorError, match="backbone"):
-        trains.check(freezes.initial_model(encode_weights({"backbone": np.ones(2), "head": np.ones(2)})), STUDY)
+        trains.check(freezes.initial_model(encoded({"backbone": np.ones(2), "head": np.ones(2)})), STUDY)
 
 
 @pytest.mark.parametrize(
     "model",
-    [ProgramModel(network(), ()).initial_model(b""), encode_weights(network())],
+    [ProgramModel(network(), ()).initial_model(b""), encoded(network())],
     ids=["other roles", "no roles"],
 )
 def test_statistic_that_the_study_does_not_know_gives_a_warning(model):

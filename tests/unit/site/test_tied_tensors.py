@@ -31,7 +31,7 @@ def test_update_has_the_tensors_of_the_model_and_the_script_gets_all_names(may_t
 
     assert (other_site.weights(base)["1.weight"] == first["1.weight"].numpy()).all()
     assert decode_weights(base).keys() == first.keys()
-    update = other_site.encode_update(tied_network(), lambda: base)
+    update = bytes(other_site.encode_update(tied_network(), lambda: base))
     assert len(load(base)) == len(load(update)) == tensors
 
 
@@ -52,7 +52,7 @@ def test_dry_run_evaluates_an_update_with_all_names(tmp_path, monkeypatch):
             weights = program.initial_model(b"")
         else:
             loaded_names.append(set(program.weights(base)))
-            weights = program.encode_update(tied_network(), lambda: base)
+            weights = bytes(program.encode_update(tied_network(), lambda: base))
         return Submission(result=WorkResult(compute_digest(weights), samples=100), weights=weights)
 
     monkeypatch.setattr(ProgramSite, "execute", execute)
