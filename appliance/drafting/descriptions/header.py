@@ -18,7 +18,7 @@ from appliance.tables.text_bytes import strip
 from appliance.tables.value_matching import is_missing, normalize_value
 
 _EMAIL = re.compile(r"\S+@\S+\.\w+")
-_WORD = re.compile(r"\D*[^\W\d_]\D*")
+_LETTER = re.compile(r"[^\W\d_]")
 
 
 def require_header(table: Table) -> None:
@@ -60,9 +60,10 @@ def _count_words_above_numbers(record: Sequence[str], rows: Sequence[Sequence[st
     count = 0
     for column in zip(record, *rows, strict=True):
         name = column[0]
-        if not _WORD.fullmatch(name) or is_missing(normalize_value(name)):
+        if not _LETTER.search(name) or is_number_or_date(name) or is_missing(normalize_value(name)):
             continue
         values = [cell for cell in column[1:] if not is_missing(normalize_value(cell))]
-        if values and all(map(is_number_or_date, values)):
+        # A title has the header's empty first cell below it, if the table has row numbers.
+        if values and column[1] and all(map(is_number_or_date, values)):
             count += 1
     return count

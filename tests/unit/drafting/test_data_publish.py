@@ -196,6 +196,15 @@ def test_title_or_row_above_numbers_proves_no_header(site, start):
     site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
+@pytest.mark.parametrize(
+    ("lines", "row"),
+    [("Register,by Jane Doe,secret\nX1,X2,class", "{0}.5,1.{0},a"), ("For Jane Doe,,\n,sex,city", "{0},f,Ulm")],
+)
+def test_title_above_a_narrow_table_is_refused(site, lines, row):
+    site.data.path.write_text("\n".join([lines, *map(row.format, range(40))]))
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+
+
 def test_row_of_words_in_place_of_the_header_is_rejected(site):
     site.data.path.write_text("".join(f"P{row},Name {row},Street {row},Male\n" for row in range(30)))
     site.assert_rejected("visits", "--yes", naming="--has-header")
