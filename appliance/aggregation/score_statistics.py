@@ -4,6 +4,7 @@ import math
 from itertools import pairwise
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.aggregation.score_histograms import bin_probabilities
@@ -42,6 +43,29 @@ def score_statistics(positives: Histogram, negatives: Histogram, *, min_class_sa
         bin_events=tuple(bin_events),
         bin_predicted=tuple(bin_predicted),
     )
+
+
+def min_published_bin(samples: int) -> int:
+    """Return the fewest samples in a bin that a report or an export shows: half a decile. Sites rely on it."""
+    return max(MIN_BIN_SAMPLES, samples // (2 * MAX_CALIBRATION_BINS))
+
+
+def merge_small_bins(scores: ScoreStatistics) -> ScoreStatistics:
+    """Merge each bin below ``min_published_bin`` with a neighbour. Many equal scores leave such bins beside theirs."""
+    minimum = min_published_bin(sum(scores.bin_samples))
+    samples: list[int] = []
+    events: list[int] = []
+    predicted: list[float] = []
+    for count, event_count, mean in zip(scores.bin_samples, scores.bin_events, scores.bin_predicted, strict=True):
+        if samples and min(samples[-1], count) < minimum:
+            predicted[-1] = min((predicted[-1] * samples[-1] + mean * count) / (samples[-1] + count), 1.0)
+            samples[-1] += count
+            events[-1] += event_count
+        else:
+            samples.append(count)
+            events.append(event_count)
+            predicted.append(mean)
+    return replace(scores, bin_samples=tuple(samples), bin_events=tuple(events), bin_predicted=tuple(predicted))
 
 
 def calibration_edges(positives: Histogram, negatives: Histogram, min_class_samples: int = 0) -> list[int]:

@@ -40,7 +40,8 @@ def choose_person(tables: Sequence[Table], ask: Ask | None, *, label: str = "") 
         name, *names = map(declared_id, declaring)
         others = sorted({other for other in names if normalize_value(other) != normalize_value(name)})
         warnings = [f"another site declares {other} as its id. Have it mapped to {name} there." for other in others]
-        return PersonChoice(name=name, report=[("persons", describe_persons(declaring[0], name))], warnings=warnings)
+        report = [("persons", describe_persons(table, declared_id(table))) for table in declaring]
+        return PersonChoice(name=name, report=report, warnings=warnings)
 
     table = tables[0]
     candidates = [name for name in find_identifiers(table) if name != label]

@@ -62,7 +62,7 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
         findings: the sentences in which an analysis says how this site differs from the totals.
         needs_restart: whether the study's script or Flower app was started before the change.
         warnings: sentences on the rows that a change keeps from validating, and on code that may use old rows.
-        min_class_rows: the rows of each class that a bin of this site's calibration needs if persons have several.
+        rows_per_person: the most rows that one person has in the shared metrics; 0 if none is known to have several.
     """
 
     state: DataState = DataState()
@@ -73,4 +73,4 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
     findings: list[str] = []
     needs_restart: bool = False
     warnings: list[str] = []
-    min_class_rows: SampleCount = 0
+    rows_per_person: SampleCount = 0

@@ -7,6 +7,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance.aggregation.column_counts import empty_column_report
+from appliance.aggregation.count_rounding import round_down_count
+from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.wrapping import format_warning
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
@@ -135,6 +137,7 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     training_rows = len(trainer.task.training)
     validation_rows = len(trainer.task.held_out)
     lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
+    lines += report_rows("metrics", textwrap.wrap(_describe_row_limit(study, trainer), 66))
     if trainer.account is None:
         lines.append(no_metrics_warning(study, validation_rows) or _few_persons_warning(trainer))
     else:
@@ -145,6 +148,20 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     elif site.history.removed_samples:
         lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
     return lines
+
+
+def _describe_row_limit(study: Study, trainer: Trainer) -> str:
+    """Return why the shared metrics leave out rows that no rounding explains; otherwise an empty string."""
+    rows = min(len(trainer.task.held_out), MAX_EVALUATED_SAMPLES)
+    shared = len(trainer.evaluation.indices)
+    expected = round_down_count(rows) if study.privacy.hides_row_counts else rows
+    if trainer.has_privacy_budget or shared in (0, expected):
+        return ""
+    most = max(1, trainer.evaluation.rows_per_person)
+    return (
+        f"the shared metrics use {shared} of {rows} validation rows, at most {most} of each person, so that no class "
+        "or bin of the calibration describes fewer than ten persons"
+    )
 
 
 def _few_persons_warning(trainer: Trainer) -> str:

@@ -152,7 +152,7 @@ class SecAggJobs:
             weights=update.weights,
             samples=record.samples,
             statistics=record.counts,
-            min_class_rows=record.min_class_rows or 0,
+            rows_per_person=record.rows_per_person or 0,
         )
         encoder = InputEncoder(self._layout(plan), result, size=self._measured.get(record.update_id))
         self._measured = {record.update_id: encoder.size}

@@ -40,7 +40,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
         epsilon: the privacy budget that the study has spent at this site.
         weights: safetensors bytes or, in an analysis, a ``Contribution``.
         question: in an analysis, the question that the contribution answers.
-        min_class_rows: see ``DataReport``.
+        rows_per_person: see ``DataReport``.
     """
 
     update_id: UpdateId
@@ -52,7 +52,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
     epsilon: Epsilon = 0.0
     weights: memoryview = EMPTY_VIEW
     question: Question | msgspec.UnsetType = msgspec.UNSET
-    min_class_rows: SampleCount | msgspec.UnsetType = msgspec.UNSET
+    rows_per_person: SampleCount | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):

@@ -63,9 +63,8 @@ class SimulatedLeader:
             for (name, order), submission in zip(orders.items(), submissions, strict=True):
                 self._record_submission(name, order, submission)
                 if plan.kind != STATISTICS_ROUND:
-                    counts = local_counts(order, submission.result)
-                    total += counts
-                    self._check_labels(name, counts)
+                    total += local_counts(order, submission.result)
+                    self._check_labels(name, order, submission)
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
@@ -79,11 +78,12 @@ class SimulatedLeader:
         self._record_round(round_, rollback_reason)
         return total
 
-    def _check_labels(self, site: NodeName, counts: Counts) -> None:
+    def _check_labels(self, site: NodeName, order: WorkOrder, submission: Submission) -> None:
         """Apply a node's check of two classes."""
+        counts = Counts.empty_for(order).decode_like(submission.result.counts)
         if not has_two_classes(counts) or not self.log.state.trained_rounds:
             return
-        auroc = find_inverted_auroc(counts)
+        auroc = find_inverted_auroc(counts, submission.rows_per_person)
         if auroc is not None and self._last_aurocs.get(site) is not None:
             self.events.inverted[site] = auroc
         else:

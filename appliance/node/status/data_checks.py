@@ -29,8 +29,11 @@ def has_two_classes(own: Counts) -> bool:
     return own.classes == 2 and not own.is_multi_label
 
 
-def find_inverted_auroc(own: Counts) -> float | None:
-    """Return the AUROC of two classes if it is significantly below 0.5, by the test of Mann and Whitney (1947)."""
+def find_inverted_auroc(own: Counts, rows_per_person: int = 0) -> float | None:
+    """Return the AUROC of two classes if it is significantly below 0.5, by the test of Mann and Whitney (1947).
+
+    The rows of one person may all be alike, which multiplies the variance by up to ``rows_per_person``.
+    """
     positives, negatives = own.histograms[0]
     events = int(positives.sum())
     non_events = int(negatives.sum())
@@ -38,7 +41,8 @@ def find_inverted_auroc(own: Counts) -> float | None:
         return None
 
     auroc, _ = curve_areas(positives, negatives)
-    error = math.sqrt((events + non_events + 1) / (12 * events * non_events))
+    variance = (events + non_events + 1) / (12 * events * non_events)
+    error = math.sqrt(variance * max(1, rows_per_person))
     return auroc if auroc < 0.5 - _Z * error else None
 
 

@@ -5,6 +5,7 @@ from typing import Literal
 
 from msgspec import UNSET
 
+from appliance.aggregation.score_statistics import merge_small_bins
 from appliance.common.ids import NodeName
 from appliance.node.summary.confusion import Confusion, find_confusion
 from appliance.node.summary.estimates import (
@@ -158,6 +159,7 @@ def auroc_error(auroc: float, metrics: Metrics, confusion: Confusion) -> tuple[f
 
 
 def calibration_points(scores: ScoreStatistics) -> list[CalibrationPoint]:
+    scores = merge_small_bins(scores)
     bins = zip(scores.bin_samples, scores.bin_events, scores.bin_predicted, strict=True)
     return [calibration_point(rows, events, predicted) for rows, events, predicted in bins]
 

@@ -9,7 +9,7 @@ from torch import nn
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.trainer.datasets.rearrangement import Indices, find_persons
 from appliance.trainer.evaluation.evaluator import Evaluator, HeartbeatCallback
-from appliance.trainer.evaluation.shared_samples import select_shared
+from appliance.trainer.evaluation.shared_samples import rows_per_person, select_shared
 from appliance.trainer.task import Task
 
 
@@ -29,6 +29,11 @@ class SharedEvaluation:
         self._share_subset = share_subset
         self._has_persons = find_persons(task.held_out) is not None
         self.indices = self._select(candidates=None)
+
+    @property
+    def rows_per_person(self) -> int:
+        """See ``DataReport``."""
+        return rows_per_person(self._task, self.indices.numpy())
 
     def _select(self, candidates: Indices | None) -> torch.Tensor:
         selected = select_shared(self._task, self._min_samples, rounds_count=self._share_subset, candidates=candidates)

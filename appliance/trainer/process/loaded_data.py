@@ -12,7 +12,6 @@ from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_identity import SampleIdentity
-from appliance.trainer.evaluation.shared_samples import min_class_rows
 from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.sent_results import SentResults
@@ -96,5 +95,5 @@ class LoadedData:
             removed=revision.removed,
             statistics=statistics,
             value_counts=trainer.value_counts(),
-            min_class_rows=min_class_rows(trainer.task, trainer.evaluation.indices.numpy()),
+            rows_per_person=trainer.evaluation.rows_per_person,
         )

@@ -19,6 +19,7 @@ from appliance.site.mapped_file import MappedFile, store
 from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
 
+MEMORY = "/dev/shm"  # noqa: S108
 LARGE = mapped_file.MIN_FILE_BYTES
 
 
@@ -67,9 +68,9 @@ def directory_of(content):
 
 
 def test_file_is_never_in_memory_and_has_no_name(tmp_path, monkeypatch):
-    monkeypatch.setenv("TMPDIR", "/dev/shm")
+    monkeypatch.setenv("TMPDIR", MEMORY)
     monkeypatch.delenv("P2PFL_CHECKPOINTS", raising=False)
-    assert directory_of(store([bytes(LARGE)], LARGE)) != Path("/dev/shm")
+    assert directory_of(store([bytes(LARGE)], LARGE)) != Path(MEMORY)
 
     monkeypatch.setattr(mapped_file, "_MEMORY_FILE_SYSTEMS", ())  # the tests' directory may be in memory
     monkeypatch.setenv("TMPDIR", str(tmp_path))

@@ -7,9 +7,10 @@ from msgspec import UNSET
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.site_reports import build_report
+from appliance.node.summary.performance import calibration_points
 from appliance.protocol.model_metadata import Norms
 from appliance.trainer.datasets.rearrangement import rearrange
-from appliance.trainer.evaluation.shared_samples import min_class_rows, select_shared
+from appliance.trainer.evaluation.shared_samples import rows_per_person, select_shared
 from appliance.trainer.task import Samples, Task
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, Row, make_rows
 
@@ -63,8 +64,8 @@ def test_evaluation_counts_only_the_persons_who_did_not_train(tmp_path):
 @pytest.mark.slow
 def test_ordinary_repeats_keep_all_rows(tmp_path):
     site = ChangingSite(tmp_path, held_out=0.3, data={"id": "patient"}, privacy={"site_metrics": "shared"}, split=GROUP)
-    assert shared_counts(site, make_rows(range(300))).cases == site.validation.total()
-    assert site.session.data.report.min_class_rows > 10
+    assert shared_counts(site, make_rows(range(2400))).cases == site.validation.total()
+    assert site.session.data.report.rows_per_person == 3
 
 
 @pytest.mark.parametrize("rounds_count", [False, True])
@@ -88,13 +89,38 @@ def test_bins_of_a_sites_calibration_have_ten_persons_of_each_class():
     labels = persons % 2
     odds = persons / 30 - 2
     counts = Counts.of_classes(np.stack([0 * odds, odds], axis=1), labels, 0, 1.0)
-    minimum = min_class_rows(validating(persons, labels), np.arange(len(persons)))
+    most = rows_per_person(validating(persons, labels), np.arange(len(persons)))
 
-    scores = build_report(1, counts, Norms(), with_calibration=True, min_class_rows=minimum).metrics.scores
+    scores = build_report(1, counts, Norms(), with_calibration=True, rows_per_person=most).metrics.scores
 
     assert scores is not UNSET
     assert len(scores.bin_events) > 1
     assert min(scores.bin_events) > 9 * 12
+
+
+@pytest.mark.parametrize("rounds_count", [False, True])
+def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count):
+    rng = np.random.default_rng(0)
+    for _ in range(60):
+        persons = []
+        for site, count in enumerate(rng.integers(5, rng.choice([30, 400]), 3)):
+            own = np.repeat(np.arange(count), rng.integers(1, rng.choice([3, 25]), count))
+            selected = select_shared(validating(own, own % 2), 10, rounds_count=rounds_count)
+            persons += (own[selected] + 1000 * site).tolist()
+        if not persons:
+            continue
+
+        # A person's rows have one score, which many persons share, as with a model of few categories.
+        persons = np.array(persons)
+        levels = np.where(rng.random(3000) < 0.8, rng.integers(-2, 3, 3000), rng.integers(-30, 30, 3000) / 10)
+        odds = levels[persons]
+        scores = (
+            Counts.of_classes(np.stack([0 * odds, odds], axis=1), persons % 2, 0, 1.0).metrics(by_class=True).scores
+        )
+
+        edges = np.cumsum([point.rows for point in calibration_points(scores)])
+        for of_bin in np.split(persons[np.argsort(odds, kind="stable")], edges[:-1]):
+            assert len(set(of_bin)) >= 10
 
 
 def test_samples_keep_their_persons_when_they_change_sides():

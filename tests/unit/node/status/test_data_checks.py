@@ -131,6 +131,14 @@ def test_swapped_codes_are_found_at_any_prevalence(prevalence):
     assert find_inverted_auroc(scored(rng, prevalence, 600, effect=1)) is None
 
 
+def test_repeated_rows_are_no_further_evidence_of_swapped_codes():
+    once = scored(np.random.default_rng(1), 0.5, 200, effect=-0.3)
+    repeated = sum([once] * 23, start=once)
+    assert find_inverted_auroc(once) is None
+    assert find_inverted_auroc(repeated) is not None
+    assert find_inverted_auroc(repeated, rows_per_person=24) is None
+
+
 @pytest.mark.parametrize("rows", [0, 1, 10, 50, 1000])
 def test_model_without_information_is_no_sign_of_swapped_codes(rows):
     rng = np.random.default_rng(0)
