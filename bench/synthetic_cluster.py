@@ -10,7 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from bench.peers.programs import Programs
+import msgspec
+
+from bench.peers.programs import MODELS_FILE, Programs
 from bench.real_cluster import POLL_INTERVAL_S, Commit, RealCluster
 
 T = TypeVar("T")
@@ -41,6 +43,7 @@ class SyntheticCluster(RealCluster):
         configure: Callable[[str], str] = str,
         rounds: str = "",
         compression: str = "float32",
+        site_options: Sequence[str] = (),
     ) -> None:
         """Create the cluster and start it. ``configure`` edits each ``node.toml``; ``rounds`` has more study keys."""
         study = STUDY.format(exchange=exchange, rounds=rounds) + (SHARED_METRICS if exchange == "sum" else "")
@@ -56,11 +59,24 @@ class SyntheticCluster(RealCluster):
             (home / "study.toml").write_text(study)
             self._programs.start(
                 f"site{index}",
-                *(self._release.python, "-P", "-m", "bench.synthetic_site", str(megabytes)),
+                *(self._release.python, "-P", "-m", "bench.synthetic_site", str(megabytes), *site_options),
                 PYTHONPATH=os.pathsep.join(filter(None, (self._release.python_path, str(code)))),
                 P2PFL_SITE=str(home / "state/site/site.sock"),
             )
         self.start_nodes("--no-trainer")
+
+    @property
+    def site_pids(self) -> list[int]:
+        """The process IDs of the sites' programs."""
+        return [self._programs.pid(f"site{index}") for index in range(len(self.homes))]
+
+
+def reported_commits(programs: Programs) -> list[Commit]:
+    """Return the models that another framework's server has reported, starting with the initial one."""
+    with contextlib.suppress(FileNotFoundError):
+        lines = (programs.directory / MODELS_FILE).read_text().splitlines(keepends=True)
+        return [msgspec.json.decode(line, type=Commit) for line in lines if line.endswith("\n")]
+    return []
 
 
 @contextlib.contextmanager

@@ -1,19 +1,17 @@
 """Flower on limited links, without TLS. Its server shares the link of a site, or has a fast one of its own."""
 
-import contextlib
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-
-import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.local.cluster_checks import wait_until
 from bench.links.network import SiteNamespace
 from bench.peers import foreign
 from bench.peers.flower import CONNECTION, ENVIRONMENT, PYPROJECT, SUPERLINK_TIMEOUT_S
-from bench.peers.programs import MODELS_FILE, Programs
+from bench.peers.programs import Programs
 from bench.real_cluster import POLL_INTERVAL_S, Commit
+from bench.synthetic_cluster import reported_commits
 from bench.wan.cases import FAST_LINK, Case, FlowerVariant
 
 PORT = 8000
@@ -51,10 +49,7 @@ class FlowerDeployment:
 
     def commits(self) -> list[Commit]:
         """Return the models that the server has reported, starting with the initial one."""
-        with contextlib.suppress(FileNotFoundError):
-            lines = (self._programs.directory / MODELS_FILE).read_text().splitlines(keepends=True)
-            return [msgspec.json.decode(line, type=Commit) for line in lines if line.endswith("\n")]
-        return []
+        return reported_commits(self._programs)
 
     def _start_legacy(self) -> None:
         program = ("python", "-m", "bench.peers.foreign.synthetic_flower.legacy")
