@@ -1,0 +1,1 @@
+"""An NVFlare job whose sites train nothing, for ``bench.peers.exchange``."""
