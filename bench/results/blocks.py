@@ -5,9 +5,10 @@ from typing import get_args
 
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import StrategyName
-from bench.peers import flower, flower_legacy
+from bench.peers import flower, flower_legacy, servers
 from bench.public_tables import FLOWER_TABLES, MAIN, REGRESSIONS, TABLES
 from bench.results.parts import SKEWED_ROUNDS
+from bench.round_cost import SIZES_MB
 
 ATTACKS = {
     "none": "none",
@@ -57,6 +58,12 @@ PEERS = {
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
     "flower-legacy": flower_legacy.FlowerLegacy.title.replace("start_server", "`start_server`"),
     "flower": flower.Flower.title,
+}
+EXCHANGES = {
+    "current": "p2pfl-node",
+    "baseline": "p2pfl-node 0.6",
+    "nvflare": f"NVFlare {servers.NVFLARE_VERSION}",
+    "flower": f"Flower {flower.VERSION}, `start_server`",
 }
 LINKS = {
     ("base", "p2pfl-node"): "5 sites, 10 MB, 50 Mbit/s",
@@ -442,6 +449,58 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for case, label in COSTS.items()
         ),
     ),
+    "sizes": _table(
+        (
+            "Model, MB",
+            "Seconds per round",
+            "Disk of a node, MB",
+            "Of a site's program",
+            "Memory of a node, MB",
+            "Elections",
+            "Fewest sites in a round",
+        ),
+        (
+            (
+                f"{mb:,}",
+                f"{{sizes[{mb} round_s]:.1f}}",
+                *(
+                    f"{{sizes[{mb} {key}]:,.0f}}"
+                    for key in ("node_disk_mb", "site_disk_mb", "peak_mb", "elections", "sites")
+                ),
+            )
+            for mb in SIZES_MB
+        ),
+    ),
+    "exchange": _table(
+        (
+            "",
+            "CPU seconds per round, all processes",
+            "Busiest machine",
+            "Node or server",
+            "Its peak memory, MB",
+            "Seconds per round",
+        ),
+        (
+            (
+                label,
+                *(f"{{exchange[{key} {part}_cpu_s]:.1f}}" for part in ("all", "busiest", "aggregator")),
+                f"{{exchange[{key} peak_mb]:,.0f}}",
+                f"{{exchange[{key} round_s]:.1f}}",
+            )
+            for key, label in EXCHANGES.items()
+        ),
+    )
+    + """
+
+| Ratio of CPU time | p2pfl-node | 0.6 |
+|---|---|---|
+| all processes, to NVFlare's | {exchange[current all_to_nvflare]:.2f} | {exchange[baseline all_to_nvflare]:.2f} |
+| a node, to 0.6's | {exchange[current node_to_baseline]:.2f} | {exchange[baseline node_to_baseline]:.2f} |
+| the busiest machine, to NVFlare's server | {exchange[current busiest_to_nvflare_server]:.2f} \
+| {exchange[baseline busiest_to_nvflare_server]:.2f} |
+
+The processor has SHA extensions: {exchange[processor sha_extensions].yes_or_no}.
+""",
     "attacks": _table(
         ("Attack", "`mean`", *(f"`{strategy}`" for strategy in BEAR_ATTACKS)),
         (

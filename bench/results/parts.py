@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from appliance.protocol.model_metadata import Encoding
+from bench.round_cost import SIZES_MB
 
 Results = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)
@@ -195,6 +196,19 @@ def _cost(output: Any) -> Results:
     return {f"{name} {key}": _optional(case["current"][key]) for name, case in output.items() for key in keys}
 
 
+def _sizes(output: Any) -> Results:
+    """Extract each size's figures. A size that was refused, stopped or not run has none."""
+    results: Results = {}
+    for mb in SIZES_MB:
+        cost = output.get(str(mb))
+        values = {}
+        if cost is not None and not cost["failure"]:
+            values = cost | {"sites": min(cost["updates"])}
+        for key in ("round_s", "node_disk_mb", "site_disk_mb", "peak_mb", "elections", "sites"):
+            results[f"{mb} {key}"] = _optional(values.get(key))
+    return results
+
+
 def _by_case(output: Any) -> Results:
     return {f"{case} {key}": [value] for case, figures in output.items() for key, value in figures.items()}
 
@@ -239,6 +253,8 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
     "plain_tcp": Benchmark("python -m bench.wan --congestion-control bbr cubic", _plain_tcp, opt_in=True),
     "cost": Benchmark("python -m bench.round_cost --suite", _cost),
+    "sizes": Benchmark("python -m bench.round_cost --sizes --warm-up 1 --timeout 7200", _sizes, opt_in=True),
+    "exchange": Benchmark("python -m bench.peers.exchange --baseline 9558dad6", _by_case, opt_in=True),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "exactness": Benchmark("python -m bench.exactness DATA", _exactness, opt_in=True),
     "faults": Benchmark("python -m bench.faults DATA", _faults),

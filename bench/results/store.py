@@ -29,6 +29,13 @@ class Values(tuple[float, ...]):
         return _MeanValues(self)
 
     @property
+    def yes_or_no(self) -> str:
+        """A truth value as a word; a dash if there is none."""
+        if not self:
+            return "–"
+        return "yes" if all(self) else "no"
+
+    @property
     def _center(self) -> float:
         return self.median
 
