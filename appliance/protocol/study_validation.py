@@ -374,11 +374,13 @@ def _secagg_errors(study: Study, members: int | None, protocol: int) -> Iterator
     if members is None:
         return
     needed = study.privacy.threshold(members)
-    if needed > members:
-        yield (
-            f"privacy.colluding: unmasking a sum needs {needed} members, and the cluster has only {members}; "
-            "lower privacy.colluding"
-        )
+    if needed <= members:
+        return
+    problem = f"unmasking a sum needs {needed} members, and the cluster has only {members}"
+    if members > 1:
+        yield f"privacy.colluding: {problem}; lower privacy.colluding"
+    else:
+        yield f'privacy.exchange: {problem}; set privacy.exchange = "sealed"'
 
 
 def _compression_errors(study: Study, members: int | None) -> Iterator[str]:

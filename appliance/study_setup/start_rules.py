@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.sizes import format_size
+from appliance.protocol.capacity import global_model_bytes
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import (
     find_initial_error,
@@ -20,6 +21,9 @@ from appliance.protocol.versioning import (
     required_features,
 )
 from appliance.task_types.registry import task_type
+
+MAX_SEALED_BYTES = 2**32 - 2**24
+"""An envelope is one MessagePack field, which holds less than 4 GiB. The rest is for statistics, padding and tags."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +78,14 @@ def validate_initial_model(study: Study, cluster: ClusterFacts, model: InitialMo
         _require_protocol("a multi-label task", SCHEMA_VERSION, cluster)
     if problem := find_initial_error(study, model):
         raise OperatorError(problem)
+
+    sends_sealed_updates = study.privacy.exchange == "sealed" and not study.is_evaluation_only
+    sealed_bytes = global_model_bytes(study, model.model_bytes)  # the leader seals the global model, too
+    if sends_sealed_updates and sealed_bytes > MAX_SEALED_BYTES:
+        raise OperatorError(
+            f"privacy.exchange: the global model has {format_size(sealed_bytes)}, but sealed can't send 4 GiB or "
+            'more, including its overhead; set privacy.exchange = "sum", or train fewer parameters'
+        )
 
     if cluster.protocol < PULL_VERSION and model.model_bytes > cluster.max_message_bytes:
         raise OperatorError(

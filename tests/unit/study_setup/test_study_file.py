@@ -13,7 +13,7 @@ from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_initial_error, find_study_error
-from appliance.study_setup.start_rules import ANY_CLUSTER, validate_start
+from appliance.study_setup.start_rules import ANY_CLUSTER, validate_initial_model, validate_start
 from appliance.study_setup.study_file import (
     load_study,
     load_study_with_warning,
@@ -157,6 +157,36 @@ def test_invalid_study_gives_one_line_error_with_key(text: str, problem: str) ->
 def test_study_is_rejected_if_cluster_has_too_few_members(study: Study, problem: str) -> None:
     assert find_study_error(study, members=3) == problem
     assert find_study_error(study) == ""
+
+
+def test_sum_on_one_node_names_sealed() -> None:
+    study = Study("s", privacy=Privacy("sum", trusted_sites=True))
+    assert find_study_error(study, members=1).endswith('set privacy.exchange = "sealed"')
+    assert find_study_error(Study("s", privacy=Privacy("sealed", trusted_sites=True)), members=1) == ""
+
+
+def _model_of(size: int) -> InitialModel:
+    return InitialModel(digest="sha256:" + "0" * 64, task="", model_bytes=size)
+
+
+@pytest.mark.parametrize(("strategy", "size"), [("mean", 2**32 - 4096), ("fedadam", 1_500_000_000)])
+def test_sealed_study_whose_messages_reach_4_gib_does_not_start(strategy: StrategyName, size: int) -> None:
+    study = Study("s", aggregation=Aggregation(strategy))
+    with pytest.raises(OperatorError, match='exchange = "sum"'):
+        validate_initial_model(study, ANY_CLUSTER, _model_of(size))
+    assert find_initial_error(study, _model_of(size)) == "", "nodes of all releases accept the same entries"
+
+
+@pytest.mark.parametrize(
+    ("study", "size"),
+    [
+        (Study("s"), 4_200_000_000),
+        (Study("s", privacy=Privacy("sum")), 30_000_000_000),
+        (Study("s", initial="model.safetensors", rounds=Rounds(last=0)), 30_000_000_000),
+    ],
+)
+def test_large_model_starts_if_it_fits_or_is_not_sealed(study: Study, size: int) -> None:
+    validate_initial_model(study, ANY_CLUSTER, _model_of(size))
 
 
 SEALED_WARNING = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
