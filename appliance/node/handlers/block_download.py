@@ -2,9 +2,10 @@
 
 import asyncio
 import contextlib
+import functools
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 
 from appliance.cluster.mesh.blobs import SILENCE_TIMEOUT_S, Blobs, TransferError
@@ -13,6 +14,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest, NodeName, short_digest
 from appliance.common.zero_copy import CHUNK_BYTES
+from appliance.federation.runtime.executor import Executor
 from appliance.federation.storage.models import ModelStore
 from appliance.protocol.transfer_messages import BlobRequest
 from appliance.system.temp_files import IncomingFile
@@ -68,6 +70,7 @@ class ModelDownload:
         peers: Callable[[], Collection[NodeName]],
         blobs: Blobs,
         models: ModelStore,
+        executor: Executor,
         on_too_large: Callable[[int], None],
         is_background: Callable[[], bool],
     ) -> None:
@@ -79,6 +82,7 @@ class ModelDownload:
         self._peers = peers
         self._blobs = blobs
         self._models = models
+        self._executor = executor
 
         self._loop = asyncio.get_running_loop()
         self._claimed_sizes: dict[NodeName, int] = {}
@@ -173,7 +177,7 @@ class ModelDownload:
             blocks.append(range(start, stop))
         blocks.reverse()  # they are popped from the end
 
-        with self._models.open_incoming(size) as file:
+        async with self._open_incoming(size) as file:
             assembly = _Assembly(size=size, file=file, source=source, blocks=blocks)
             while self._needs_blocks(assembly):
                 if self._is_paused():
@@ -184,10 +188,20 @@ class ModelDownload:
                 return ()
 
             try:
-                await asyncio.to_thread(file.commit, self._digest)
+                # As the executor's job, hashing a large model extends the timeouts that wait for this node.
+                await self._executor.to_thread(functools.partial(file.commit, self._digest))
             except RemoteError:
                 return assembly.contributors
         return None
+
+    @contextlib.asynccontextmanager
+    async def _open_incoming(self, size: int) -> AsyncIterator[IncomingFile]:
+        """Yield a temporary file. A thread removes it, because freeing gigabytes takes longer than a heartbeat."""
+        cleanup = contextlib.ExitStack()
+        try:
+            yield cleanup.enter_context(self._models.open_incoming(size))
+        finally:
+            await asyncio.shield(asyncio.to_thread(cleanup.close))
 
     def _needs_blocks(self, assembly: _Assembly) -> bool:
         """Return False once the model is complete, or more peers claim another size."""

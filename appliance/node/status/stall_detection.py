@@ -17,6 +17,8 @@ CONSENSUS_HANG_TIMEOUT_S = 60.0
 """If the consensus loop stands still for this long although the disk responds, systemd's watchdog restarts the node."""
 AGGREGATOR_HANG_TIMEOUT_S = 120.0
 """An aggregator job that runs this long counts as hung. Jobs normally take seconds at most."""
+SLOWEST_JOB_BYTES_PER_S = 10e6
+"""A job may read or write whole models, so it also gets the time for one model at this rate."""
 
 
 class HangDetector:

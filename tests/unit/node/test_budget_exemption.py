@@ -16,8 +16,9 @@ def run_round(path, *, data="alias", is_earlier=True, has_trained=True):
     trainer.run.return_value = None
     stores = {name: Mock() for name in ("evaluations", "encoder", "column_sums", "overlaps", "data_reports", "archive")}
     datasets = {"limited": Data("table", path, epsilon=1), "alias": Data("table", path)}
+    models = Mock(**{"has.return_value": False})
     jobs = ParticipantJobs(
-        trainer, Mock(), Mock(), bytes, datasets=datasets, has_earlier_approval=lambda _: is_earlier, **stores
+        trainer, models, Mock(), bytes, datasets=datasets, has_earlier_approval=lambda _: is_earlier, **stores
     )
 
     study = Study("s", task=TaskSettings("tabular", data=data))
