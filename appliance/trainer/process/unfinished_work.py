@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from appliance.common.errors import StateError
 from appliance.common.ids import Digest, compute_digest
@@ -23,6 +24,13 @@ from appliance.trainer.training.checkpoint import CheckpointHeader, CheckpointSt
 _FILE_NAME = "(study|private)-[0-9a-f]{64}"
 _RESULT_ORIGIN = compute_digest(b"private result")
 """The ``TrainingId.origin`` of a file that holds a ``StoredResult``."""
+_LARGE_RESULT_ORIGIN = compute_digest(b"large result")
+"""The origin of a file that holds a record's length, that ``StoredResult`` without its weights, and then the weights.
+
+Release 0.6 takes it for the checkpoint of another run, so it is used only for weights that exceed a MessagePack field.
+"""
+_MAX_FIELD_BYTES = 2**32 - 1
+_LENGTH_BYTES = 4
 
 log = logging.getLogger(__name__)
 
@@ -66,9 +74,17 @@ def training_id(order: WorkOrder, origin: Digest) -> TrainingId:
 
 def save_result(store: CheckpointStore, order: WorkOrder, result: StoredResult) -> None:
     """Replace the checkpoint with the round's result. A failure does not stop the work."""
-    header = CheckpointHeader(training=training_id(order, _RESULT_ORIGIN), epoch=0, batches=0)
+    if len(result.weights) <= _MAX_FIELD_BYTES:
+        origin = _RESULT_ORIGIN
+        parts = [msgspec.msgpack.encode(result)]
+    else:
+        origin = _LARGE_RESULT_ORIGIN
+        record = msgspec.msgpack.encode(replace(result, weights=b""))
+        parts = [len(record).to_bytes(_LENGTH_BYTES, "little"), record, result.weights]
+
+    header = CheckpointHeader(training=training_id(order, origin), epoch=0, batches=0)
     try:
-        store.save(header, msgspec.msgpack.encode(result))
+        store.save(header, *parts)
     except StateError as error:
         log.warning("can't store the result, so this round may have to be trained again: %s", error)
 
@@ -76,11 +92,22 @@ def save_result(store: CheckpointStore, order: WorkOrder, result: StoredResult) 
 def load_result(store: CheckpointStore, order: WorkOrder) -> StoredResult | None:
     """Return the stored result of an order's round, which may be from another start of the study. Raises StateError."""
     checkpoint = store.load()
-    if isinstance(checkpoint, Absent) or checkpoint.header.training != training_id(order, _RESULT_ORIGIN):
+    if isinstance(checkpoint, Absent):
         return None
 
-    result = _result_decoder.decode(checkpoint.tensors)
+    if checkpoint.header.training == training_id(order, _RESULT_ORIGIN):
+        result = _result_decoder.decode(checkpoint.tensors)
+    elif checkpoint.header.training == training_id(order, _LARGE_RESULT_ORIGIN):
+        result = _decode_large_result(memoryview(checkpoint.tensors))
+    else:
+        return None
     return result if result.kind == order.kind else None
+
+
+def _decode_large_result(content: memoryview) -> StoredResult:
+    record_end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
+    record = _result_decoder.decode(content[_LENGTH_BYTES:record_end])
+    return replace(record, weights=bytes(content[record_end:]))
 
 
 class CheckpointPruner:

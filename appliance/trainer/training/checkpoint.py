@@ -7,7 +7,7 @@ checkpoint therefore produces the same bytes as an uninterrupted one.
 import hashlib
 import math
 import mmap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -22,8 +22,8 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, Round
 from appliance.common.zero_copy import Parts, join
 from appliance.protocol.model_metadata import TensorLayout
-from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
-from appliance.system.files import prepare_directory, remove_durably
+from appliance.system.checksummed import Absent, read_checksummed
+from appliance.system.files import prepare_directory, remove_durably, write_atomically
 from appliance.trainer.training.optimizers import LocalOptimizer
 from appliance.trainer.training.shared_tensors import Network
 
@@ -170,6 +170,9 @@ def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimi
 
 _MAGIC = b"p2pfl-node checkpoint 1\n"
 _LENGTH_BYTES = 4
+_HEARTBEAT_BYTES = 64 * 2**20
+
+_Heartbeat = Callable[[], object]
 
 _Count = Annotated[int, Meta(ge=0, lt=2**62)]
 
@@ -217,6 +220,7 @@ class CheckpointStore:
     Uses a dedicated directory, which is created if missing. Methods raise StateError.
 
     The checksummed file contains the header's length (4 bytes, little-endian), the header as msgpack, and the tensors.
+    A large model's checkpoint takes minutes, so ``save`` and ``load`` call ``heartbeat`` as they make progress.
     """
 
     def __init__(self, directory: Path, name: str = "checkpoint") -> None:
@@ -226,19 +230,21 @@ class CheckpointStore:
     def exists(self) -> bool:
         return self._path.exists()
 
-    def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
+    def save(self, header: CheckpointHeader, *tensors: bytes | memoryview, heartbeat: _Heartbeat | None = None) -> None:
         """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""
         encoded = msgspec.msgpack.encode(header)
         length = len(encoded).to_bytes(_LENGTH_BYTES, "little")
-        write_checksummed(self._path, _MAGIC, length + encoded, *tensors)
+        payload = (length + encoded, *tensors)
+        checksum = _checksum(payload, heartbeat)
+        write_atomically(self._path, _chunks((_MAGIC, checksum, *payload), heartbeat))
 
-    def load(self) -> Checkpoint | Absent:
+    def load(self, heartbeat: _Heartbeat | None = None) -> Checkpoint | Absent:
         """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
-        if mapped := self._load_mapped():
+        if mapped := self._load_mapped(heartbeat):
             return mapped
         return read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
 
-    def _load_mapped(self) -> Checkpoint | None:
+    def _load_mapped(self, heartbeat: _Heartbeat | None) -> Checkpoint | None:
         """Return an intact checkpoint from a memory map, or None to leave the diagnosis to ``read_checksummed``.
 
         The kernel can reclaim mapped pages, so a run that fits in the memory limit can also resume within it.
@@ -250,7 +256,7 @@ class CheckpointStore:
 
             payload_start = len(_MAGIC) + hashlib.sha256().digest_size
             payload = content[payload_start:]
-            checksum = hashlib.sha256(payload).digest()
+            checksum = _checksum([payload], heartbeat)
             if content[:payload_start] != _MAGIC + checksum:
                 return None
             return _decode(payload)
@@ -261,6 +267,26 @@ class CheckpointStore:
         """Durably delete the checkpoint, if there is one."""
         if self._path.exists():
             remove_durably(self._path)
+
+
+def _chunks(parts: Iterable[bytes | memoryview], heartbeat: _Heartbeat | None) -> Iterator[memoryview]:
+    """Yield the parts in chunks, and call ``heartbeat`` whenever the caller has consumed ``_HEARTBEAT_BYTES``."""
+    consumed = 0
+    for part in parts:
+        for start in range(0, len(part), _HEARTBEAT_BYTES):
+            chunk = memoryview(part)[start : start + _HEARTBEAT_BYTES]
+            yield chunk
+            consumed += len(chunk)
+            if heartbeat is not None and consumed >= _HEARTBEAT_BYTES:
+                consumed = 0
+                heartbeat()
+
+
+def _checksum(parts: Iterable[bytes | memoryview], heartbeat: _Heartbeat | None) -> bytes:
+    hasher = hashlib.sha256()
+    for chunk in _chunks(parts, heartbeat):
+        hasher.update(chunk)
+    return hasher.digest()
 
 
 def _decode(content: memoryview) -> Checkpoint:
