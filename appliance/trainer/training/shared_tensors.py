@@ -1,5 +1,7 @@
 """A task's network and its shared tensors: the trainable parameters and float buffers that sites exchange."""
 
+import contextlib
+import ctypes
 import functools
 from collections.abc import Iterable, Mapping
 from typing import Protocol
@@ -150,6 +152,7 @@ class Network:
 
     def to_bytes(self) -> bytes:
         """Return the weights as an update of the loaded model: float32 safetensors bytes. Raises OperatorError."""
+        release_freed_memory()
         return serialize_arrays(self._arrays() | self._inherited)
 
     def _arrays(self) -> Arrays:
@@ -208,6 +211,12 @@ class Network:
             raise OperatorError(
                 f"the network's tensor {missing.args[0]} is missing; it was removed during training"
             ) from None
+
+
+def release_freed_memory() -> None:
+    """Return freed tensors to the kernel. glibc keeps those under 32 MiB, but can't place a whole model in them."""
+    with contextlib.suppress(AttributeError):  # only glibc has this function
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _declare_tensors(module: nn.Module, shared: Mapping[str, Tensor]) -> tuple[DeclaredTensors, dict[str, str]]:

@@ -126,7 +126,8 @@ class TrainingLoop:
         gradients = self._proximal.add_to(gradients)
         max_grad_norm = released_names.max_grad_norm(task)
         if max_grad_norm is not None:
-            gradients = _clip_grad_norm(gradients, max_grad_norm)
+            gradients = list(gradients)
+            _clip_grad_norm(gradients, max_grad_norm)
 
         lr_factor = task.schedule(self._round, fraction)
         self._optimizer.step(gradients, lr_factor)
@@ -195,7 +196,7 @@ class TrainingLoop:
         task = self._task
         parameters = self._network.parameters
         start = 0
-        accumulated: Gradients = [None] * len(parameters)
+        accumulated: list[Tensor | None] = [None] * len(parameters)
         self._losses = []
 
         for size in sizes:
@@ -223,7 +224,9 @@ class TrainingLoop:
             else:
                 self._losses.append(loss.detach())
             del loss  # frees a retained graph before the next part
-            accumulated = [_add_optional(total, part) for total, part in zip(accumulated, gradients, strict=True)]
+            for index in range(len(accumulated)):  # in turn, so that the sums need no third set of gradients
+                accumulated[index] = _add_optional(accumulated[index], gradients[index])
+            del gradients
 
         return [_match_layout(total, parameter) for total, parameter in zip(accumulated, parameters, strict=True)]
 
@@ -274,16 +277,17 @@ def _match_layout(gradient: Tensor | None, parameter: Tensor) -> Tensor | None:
     return torch.zeros_like(parameter).add_(gradient)
 
 
-def _clip_grad_norm(gradients: Gradients, max_norm: float) -> Gradients:
-    """Return the gradients, clipped to a total L2 norm of ``max_norm``."""
-    present = [gradient for gradient in gradients if gradient is not None]
-    norms = torch.stack(torch._foreach_norm(present))
-    total_norm = torch.linalg.vector_norm(norms)
+def _clip_grad_norm(gradients: list[Tensor | None], max_norm: float) -> None:
+    """Clip the gradients to a total L2 norm of ``max_norm``. Each is replaced in turn, since two may share memory."""
+    norms = torch._foreach_norm([gradient for gradient in gradients if gradient is not None])
+    total_norm = torch.linalg.vector_norm(torch.stack(norms))
     if total_norm <= max_norm:
-        return gradients
+        return
 
     factor = max_norm / total_norm
-    return [None if gradient is None else gradient * factor for gradient in gradients]
+    for index, gradient in enumerate(gradients):
+        if gradient is not None:
+            gradients[index] = gradient * factor
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """The trainer makes no needless copies of a large model."""
 
+import ctypes
 import re
 import threading
 from collections.abc import Callable
@@ -39,6 +40,17 @@ class Wide(Task):
         return torch.nn.Linear(WIDTH, WIDTH, bias=False)
 
 
+class Deep(Wide):
+    """As large as ``Wide``, in tensors that glibc keeps after they are freed."""
+
+    def __init__(self) -> None:
+        samples = Samples(torch.ones(8, WIDTH // 7), torch.zeros(8, dtype=torch.int64))
+        Task.__init__(self, samples, samples)
+
+    def network(self) -> torch.nn.Module:
+        return torch.nn.Sequential(*[torch.nn.Linear(WIDTH // 7, WIDTH // 7) for _ in range(49)])
+
+
 def _memory(field: str) -> int:
     return 1024 * int(re.search(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())[1])
 
@@ -74,6 +86,22 @@ def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(trainer
 
 
 @pytest.mark.release
+@pytest.mark.parametrize(("settings", "limit"), [({}, 3.6), ({"max_grad_norm": 1e-3}, 3.85)])
+def test_later_rounds_of_a_deep_network_need_no_further_copy(settings: dict[str, float], limit: float) -> None:
+    task = Deep()
+    for name, value in settings.items():
+        setattr(task, name, value)
+    trainer = Trainer(STUDY.training, task, Machine(device="cpu"))
+
+    def train_round() -> None:
+        trainer.train(trainer.network.to_bytes(), round=1, stop=threading.Event())
+
+    train_round()  # loads PyTorch's kernels
+    ctypes.CDLL(None).malloc_trim(0)
+    assert peak_in_models(lambda: [train_round() for _ in range(2)]) < limit
+
+
+@pytest.mark.release
 def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
     session = Session(trainer, 300.0, tmp_path, lambda: 0.0, report_interval_s=0.0)
     order, before, held = WorkOrder("train", 1, BASE, STUDY), _memory("VmRSS"), []
@@ -85,7 +113,8 @@ def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) ->
     del checkpoint
 
     def report(fraction: float, _: str) -> str:
-        held.append((fraction, (_memory("VmRSS") - before) / MODEL_BYTES))
+        if fraction:  # the earlier reports are heartbeats while the checkpoint is verified
+            held.append((fraction, (_memory("VmRSS") - before) / MODEL_BYTES))
         return ""
 
     session.execute(order, trainer.network.to_bytes, report)
