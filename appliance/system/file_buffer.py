@@ -1,14 +1,38 @@
 """Reads a file in slices. Unlike a memory map, this does not add the file to the process's resident memory."""
 
+import _thread
 import contextlib
 import mmap
 import os
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 
 from appliance.common.errors import StateError
 from appliance.common.zero_copy import EMPTY_VIEW
 from appliance.system.files import state_errors
+
+_LARGE_FILE_BYTES = 64 * 2**20
+
+
+def close_file(fd: int) -> None:
+    """Close a descriptor without waiting while the kernel frees a large deleted file. The event loop may call this."""
+    _free(os.close, fd)
+
+
+def _truncate_and_close(fd: int) -> None:
+    with contextlib.suppress(OSError):
+        os.ftruncate(fd, 0)
+    os.close(fd)
+
+
+def _free(action: Callable[[int], None], fd: int) -> None:
+    stat = os.fstat(fd)
+    if stat.st_nlink == 0 and stat.st_size >= _LARGE_FILE_BYTES:
+        with contextlib.suppress(RuntimeError):  # no thread can start, as at the interpreter's end
+            _thread.start_new_thread(action, (fd,))  # ``threading`` takes locks, which a finalizer must not
+            return
+    action(fd)
 
 
 class FileBuffer:
@@ -18,7 +42,7 @@ class FileBuffer:
         """Take ownership of ``fd``. ``directory`` is named in errors."""
         self._fd = fd
         self._directory = directory
-        self._finalizer = weakref.finalize(self, os.close, fd)
+        self._finalizer = weakref.finalize(self, close_file, fd)
         self.stat = os.fstat(fd)
 
     def __len__(self) -> int:
@@ -55,7 +79,7 @@ class FileBuffer:
     def discard(self) -> None:
         """Free an anonymous file's space at once. A cancelled task's traceback can keep the file open for long."""
         with contextlib.suppress(OSError):
-            os.ftruncate(self._fd, 0)
+            _free(_truncate_and_close, os.dup(self._fd))
 
     def close(self) -> None:
         """Close the file. This also happens on garbage collection."""

@@ -1,5 +1,6 @@
 """The durable store of content-addressed models."""
 
+import contextlib
 import logging
 import math
 import os
@@ -189,10 +190,13 @@ class ModelStore:
         """Delete all marked models, durably."""
         has_deleted = False
         while True:
-            with self._lock:
+            # While it is open, the file's blocks are freed only after the lock, which the event loop takes too.
+            with contextlib.ExitStack() as open_files, self._lock:
                 if not self._pending_deletions:
                     break
                 digest = self._pending_deletions.pop()
+                with contextlib.suppress(OSError):
+                    open_files.enter_context(self.path(digest).open("rb"))
                 remove(self.path(digest))
             self._copies.discard(digest)
             has_deleted = True

@@ -5,7 +5,7 @@ import contextlib
 import functools
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 
 from appliance.cluster.mesh.blobs import SILENCE_TIMEOUT_S, Blobs, TransferError
@@ -177,7 +177,7 @@ class ModelDownload:
             blocks.append(range(start, stop))
         blocks.reverse()  # they are popped from the end
 
-        async with self._open_incoming(size) as file:
+        with self._models.open_incoming(size) as file:
             assembly = _Assembly(size=size, file=file, source=source, blocks=blocks)
             while self._needs_blocks(assembly):
                 if self._is_paused():
@@ -193,15 +193,6 @@ class ModelDownload:
             except RemoteError:
                 return assembly.contributors
         return None
-
-    @contextlib.asynccontextmanager
-    async def _open_incoming(self, size: int) -> AsyncIterator[IncomingFile]:
-        """Yield a temporary file. A thread removes it, because freeing gigabytes takes longer than a heartbeat."""
-        cleanup = contextlib.ExitStack()
-        try:
-            yield cleanup.enter_context(self._models.open_incoming(size))
-        finally:
-            await asyncio.shield(asyncio.to_thread(cleanup.close))
 
     def _needs_blocks(self, assembly: _Assembly) -> bool:
         """Return False once the model is complete, or more peers claim another size."""
