@@ -1,6 +1,7 @@
 """A job in another process: its result, its output, and what a study's code can forge."""
 
 import functools
+import io
 import os
 import pwd
 import subprocess
@@ -16,7 +17,10 @@ from appliance.jobs import child_process, messages
 from appliance.jobs.connection import Connection
 from appliance.jobs.job import Code, Job
 from appliance.jobs.local_site import LocalSite
+from appliance.jobs.model.export_job import Converted
 from appliance.jobs.trainer_links import resolve_trusted
+from appliance.study_setup.base_model import BaseModel
+from tests.large_models import LARGE_BYTES
 
 pytestmark = pytest.mark.slow
 
@@ -28,6 +32,7 @@ class ExampleJob(Job[int], frozen=True):
 
     action: str
     target: Path | None = None
+    base: BaseModel | None = None
 
     @property
     def output(self):
@@ -45,6 +50,9 @@ class ExampleJob(Job[int], frozen=True):
         self.write(caller)
         os._exit(3)
 
+    def measure(self, caller):
+        return len(self.base.content)
+
     def return_text(self, caller):
         return "text"
 
@@ -53,6 +61,13 @@ class ExampleJob(Job[int], frozen=True):
 
     def leave_process(self, caller):
         return subprocess.Popen(["sleep", "60"], start_new_session=True).pid
+
+
+class LargeResultJob(ExampleJob, frozen=True):
+    result_type: ClassVar[Any] = Converted
+
+    def run(self, caller):
+        return Converted(content=bytes(LARGE_BYTES), notes=[])
 
 
 @pytest.fixture
@@ -87,6 +102,40 @@ def test_crash_keeps_the_earlier_file(run, tmp_path):
 def test_message_that_the_job_may_not_send_is_rejected(run, action):
     with pytest.raises(OperatorError, match="invalid result"):
         run(action)
+
+
+@pytest.mark.parametrize("content", [b"a" * (messages.CHUNK_BYTES + 1), messages._PLACEHOLDER], ids=["large", "odd"])
+def test_large_values_follow_their_message_and_return_to_their_fields(content):
+    sent = Converted(content={"z": content, "small": b"x", "a": b"b" * 2 * messages.CHUNK_BYTES}, notes=["note"])
+    stream = io.BytesIO()
+    messages.send(stream, sent)
+    assert int.from_bytes(stream.getvalue()[:8]) < 1000
+    stream.seek(0)
+    assert messages.receive(stream, Converted) == sent
+    assert not stream.read()
+
+
+def test_values_that_together_exceed_the_memory_are_rejected(monkeypatch):
+    monkeypatch.setattr(messages, "MAX_MESSAGE_BYTES", 3 * messages.CHUNK_BYTES)
+    stream = io.BytesIO()
+    messages.send(stream, dict.fromkeys("ab", bytes(2 * messages.CHUNK_BYTES)))
+    stream.seek(0)
+    with pytest.raises(ValueError, match="memory"):
+        messages.receive(stream, dict[str, bytes])
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_job_receives_model_above_4_gib(run):
+    assert run("measure", None, BaseModel(content=bytes(LARGE_BYTES))) == LARGE_BYTES
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("run")
+def test_job_returns_model_above_4_gib(tmp_path):
+    converted = run_job(LargeResultJob("unused"), LocalSite(tmp_path / "node.toml", None))
+    assert len(converted.content) == LARGE_BYTES
 
 
 def test_processes_end_with_the_job(run):
