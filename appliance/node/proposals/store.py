@@ -1,6 +1,7 @@
 """Stores this node's proposals, with their initial models and their code. No peer can read them."""
 
 import functools
+import threading
 from pathlib import Path
 
 import msgspec
@@ -126,8 +127,11 @@ class ProposalStore:
         unused = set(proposal.uploads)
         for other in self.by_name.values():
             unused.difference_update(other.uploads)
-        for digest in unused:
+        for digest in filter(self.uploads.has, unused):
+            # The last close frees a file's blocks, which takes too long for the event loop if the model is large.
+            file = self.uploads.open_unverified(digest)
             remove_durably(self.uploads.path(digest))
+            threading.Thread(target=file.close, name="release-upload").start()
 
     def _path(self, name: StudyName) -> Path:
         return self._directory / f"{name}{_SUFFIX}"
