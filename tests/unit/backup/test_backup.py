@@ -29,6 +29,7 @@ from appliance.system.files import lock_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR
 from appliance.trainer.process.sent_results import SENT_RESULTS_DIR
 from appliance.trainer.process.trainer_approvals import VARIANTS_DIR
+from tests.large_models import has_large_tensor, little_memory, write_sparse_model
 from tests.unit.backup.sites import KEPT, LEFT_OUT, create_sites, run, tree
 
 pytestmark = pytest.mark.slow
@@ -54,6 +55,18 @@ def test_new_machine_gets_keys_and_state_but_no_data_and_no_secret_of_a_round(si
         assert after[name] == before[name]
     assert after.keys().isdisjoint(f"state/{name}" for name in LEFT_OUT)
     assert f"state/{RESTORED_MARKER}" in after
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_model_above_4_gib_is_restored_with_little_memory(site, tmp_path):
+    name = "state/models/" + "0" * 64 + ".safetensors"
+    (site.parent / name).parent.mkdir(exist_ok=True)
+    write_sparse_model(site.parent / name)
+    with little_memory(tmp_path):
+        run("backup", site, tmp_path / "backup.zip")
+        run("restore", tmp_path / "new" / "node.toml", tmp_path / "backup.zip")
+        assert has_large_tensor(tmp_path / "new" / name)
 
 
 def test_restore_in_place_keeps_newer_configuration_and_moves_state_aside(site, archive):
