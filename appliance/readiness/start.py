@@ -4,7 +4,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import NodeName, StudyName, compute_digest
+from appliance.common.ids import NodeName, StudyName
+from appliance.common.zero_copy import Buffer, hash_buffer
 from appliance.config.config import Config
 from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -20,6 +21,7 @@ from appliance.study_setup.start_rules import (
     validate_initial_model,
     validate_start,
 )
+from appliance.study_setup.tensor_file import load_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,11 +95,11 @@ class StartCheck:
             started_by=started_by,
         )
 
-    def base_model(self, study: Study, from_file: bytes | None) -> BaseModel | None:
+    def base_model(self, study: Study, from_file: Buffer | None) -> BaseModel | None:
         """Return the model that a study starts from; None if it names no model, or only the stopped node has it."""
         api = NodeApi(self.config.state)
         if from_file is not None:
-            model = from_file
+            model = load_bytes(from_file)
             origin = find_origin(api, model) if self.is_node_running else None
         elif study.initial is not None and self.studies is not None:
             named = [details for details in self.studies if STUDY_REF_PREFIX + details.study.name == study.initial]
@@ -123,9 +125,9 @@ class StartCheck:
         return {details.study.name: details for details in self.studies or ()}
 
 
-def find_origin(api: NodeApi, model: bytes) -> Study | None:
+def find_origin(api: NodeApi, model: Buffer) -> Study | None:
     """Return the study of this cluster that produced a model, if any."""
-    return find_producer(model, compute_digest(model), _known_studies(api, api.studies()))
+    return find_producer(model, hash_buffer(model), _known_studies(api, api.studies()))
 
 
 def _known_studies(api: NodeApi, studies: Iterable[StudyDetails]) -> Iterator[KnownStudy]:

@@ -1,7 +1,9 @@
 """Client for the operator API of a local node, over the Unix socket in its state directory."""
 
 import contextlib
+import hashlib
 import http.client
+import io
 import select
 import time
 import urllib.parse
@@ -13,7 +15,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.ids import Digest, StudyName, Version, compute_digest
+from appliance.common.ids import Digest, StudyName, Version
+from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
@@ -138,10 +141,24 @@ class NodeApi:
 
     def model(self, entry: LineageEntry) -> bytes:
         """Return the safetensors bytes of a committed model. Raises OperatorError if they don't match its digest."""
-        content = self.get(f"/v1/models/{entry.version}{_study_query(entry.study)}", LONG_TIMEOUT_S)
-        if compute_digest(content) != entry.digest:
+        content = io.BytesIO()  # ``getvalue`` does not copy
+        content.writelines(self.model_chunks(entry))
+        return content.getvalue()
+
+    def model_chunks(self, entry: LineageEntry) -> Iterator[bytes]:
+        """Yield a committed model in chunks. After the last one, raises OperatorError unless they match its digest."""
+        path = f"/v1/models/{entry.version}{_study_query(entry.study)}"
+        hasher = hashlib.sha256()
+        with self._open("GET", path, timeout_s=LONG_TIMEOUT_S) as response:
+            _require_ok(response)
+            while chunk := response.read(_CHUNK_BYTES):
+                hasher.update(chunk)
+                yield chunk
+            if response.length:
+                raise ConnectionError("it has sent only a part of the model")
+
+        if f"sha256:{hasher.hexdigest()}" != entry.digest:
             raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
-        return content
 
     def summary(self, study: StudyName) -> ResultSummary:
         """Return the summary of the result of a study's best model. Raises OperatorError for an analysis."""
@@ -180,15 +197,15 @@ class NodeApi:
         """Return the code with this value of ``task.bundle``, verified. Raises OperatorError."""
         return Bundle.decode(self.get(f"/v1/bundles/{digest}"), digest)
 
-    def start_study(self, study: Study, initial: bytes | None, bundle: Bundle | None = None) -> None:
+    def start_study(self, study: Study, initial: Buffer | None, bundle: Bundle | None = None) -> None:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
         self._post_study("/v1/studies", study, initial, bundle)
 
-    def propose_study(self, study: Study, initial: bytes | None, bundle: Bundle | None = None) -> None:
+    def propose_study(self, study: Study, initial: Buffer | None, bundle: Bundle | None = None) -> None:
         """Like ``start_study``, but the study waits at this node until this site approves it."""
         self._post_study("/v1/proposals", study, initial, bundle)
 
-    def _post_study(self, path: str, study: Study, initial: bytes | None, bundle: Bundle | None) -> None:
+    def _post_study(self, path: str, study: Study, initial: Buffer | None, bundle: Bundle | None) -> None:
         code = None if bundle is None else bundle.encode()
         digests = {}
         if initial is not None:
@@ -241,12 +258,12 @@ class NodeApi:
         """Upload a CRL to the node."""
         self._post("/v1/revocations", content)
 
-    def _upload(self, content: bytes) -> str:
+    def _upload(self, content: Buffer) -> str:
         """Store an initial model or a bundle at the node, and return its digest."""
         return self._post("/v1/models", content, LONG_TIMEOUT_S).decode()
 
     def _post(
-        self, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S, *, needs_trainer: bool = False
+        self, path: str, content: Buffer | None = None, timeout_s: float = TIMEOUT_S, *, needs_trainer: bool = False
     ) -> bytes:
         with self._open("POST", path, content, timeout_s=timeout_s, needs_trainer=needs_trainer) as response:
             if response.status >= http.client.BAD_REQUEST:
@@ -255,11 +272,11 @@ class NodeApi:
 
     @contextlib.contextmanager
     def _open(
-        self, method: str, path: str, content: bytes | None = None, *, timeout_s: float, needs_trainer: bool = False
+        self, method: str, path: str, content: Buffer | None = None, *, timeout_s: float, needs_trainer: bool = False
     ) -> Iterator[http.client.HTTPResponse]:
         connection = UnixConnection(self.state / SOCKET_NAME, timeout_s)
         try:
-            connection.request(method, path, content)
+            _send_request(connection, method, path, content)
             if needs_trainer:
                 self._await_trainer(connection, timeout_s)
             with connection.getresponse() as response:
@@ -288,6 +305,16 @@ class NodeApi:
                     deadline = time.monotonic() + timeout_s
             if time.monotonic() >= deadline:
                 raise TimeoutError("timed out")
+
+
+def _send_request(connection: UnixConnection, method: str, path: str, content: Buffer | None) -> None:
+    if content is None:
+        connection.request(method, path)
+        return
+
+    # The node may refuse a large upload before its end, for example for a full disk. Its response then says why.
+    with contextlib.suppress(BrokenPipeError, ConnectionResetError):
+        connection.request(method, path, read_chunks(content), headers={"Content-Length": str(len(content))})
 
 
 def _describe_failure(error: OSError | http.client.HTTPException) -> str:

@@ -23,6 +23,7 @@ from msgspec import UNSET
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.frames import FRAME_SEPARATOR, PERSONALIZED_PREDICTOR, decode_frame, encode_frame
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.zero_copy import Buffer
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.guarantee import Guarantee
@@ -516,7 +517,7 @@ class Node:
         return predictions
 
 
-def _read_study(study: Path | str | Mapping[str, Any]) -> tuple[Study, bytes | None, Bundle | None]:
+def _read_study(study: Path | str | Mapping[str, Any]) -> tuple[Study, Buffer | None, Bundle | None]:
     """Return a new study, its initial model and its code. The last two are None if the study names no such files."""
     if isinstance(study, Mapping):
         parsed = study_from_mapping(study)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
+from appliance.common.zero_copy import Buffer
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
@@ -15,7 +16,7 @@ START_TIMEOUT_S = 120.0
 RESTART_TIMEOUT_S = 600.0
 
 
-def propose(api: NodeApi, study: Study, initial: bytes | None, bundle: Bundle | None) -> StudyView:
+def propose(api: NodeApi, study: Study, initial: Buffer | None, bundle: Bundle | None) -> StudyView:
     """Propose a study, and return its state. Raises OperatorError.
 
     If no operator needs to approve it, this waits up to ``START_TIMEOUT_S`` for its start.

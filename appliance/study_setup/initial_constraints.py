@@ -7,8 +7,9 @@ import msgspec
 from msgspec import Struct
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest, compute_digest
+from appliance.common.ids import Digest
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.zero_copy import Buffer, hash_buffer
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.tables.value_matching import normalize_value
@@ -25,14 +26,14 @@ def validate_origin_constraints(study: Study, origin: Study | None) -> None:
         _validate(study, _constraints(origin))
 
 
-def validate_exported_constraints(study: Study, model: bytes, path: Path) -> None:
+def validate_exported_constraints(study: Study, model: Buffer, path: Path) -> None:
     """Raise OperatorError if a study drops a constraint that a model file's export metadata (FILE.json) lists."""
     try:
         content = path.with_name(f"{path.name}.json").read_bytes()
         metadata = msgspec.json.decode(content, type=_ExportMetadata)
     except (OSError, msgspec.MsgspecError):
         return  # no constraints are recorded
-    if metadata.file_digest == compute_digest(model):
+    if metadata.file_digest == hash_buffer(model):
         _validate(study, metadata.monotone)
 
 

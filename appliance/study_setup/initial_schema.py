@@ -7,11 +7,12 @@ import msgspec
 from msgspec import Struct
 
 from appliance.aggregation.model_schema import Schema, find_schema_difference, read_schema
-from appliance.aggregation.serialization import read_layout, with_metadata
+from appliance.aggregation.serialization import read_layout
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, compute_digest
-from appliance.common.zero_copy import Buffer
+from appliance.common.ids import Digest
+from appliance.common.zero_copy import Buffer, hash_buffer
 from appliance.protocol.study import Study
+from appliance.study_setup.tensor_file import compose_file, read_tensors
 from appliance.task_types.registry import task_type
 
 
@@ -57,7 +58,7 @@ def validate_initial_schema(study: Study, model: Buffer, origin: Study | None) -
         raise OperatorError(f"initial: {difference}")
 
 
-def missing_schema_warning(study: Study, model: bytes | None, origin: Study | None) -> str:
+def missing_schema_warning(study: Study, model: Buffer | None, origin: Study | None) -> str:
     """Return a warning if nothing shows whether a model file suits a ``tabular`` study; otherwise an empty string."""
     if model is None:
         return ""
@@ -77,14 +78,13 @@ def missing_schema_warning(study: Study, model: bytes | None, origin: Study | No
     )
 
 
-def with_exported_schema(model: bytes, path: Path) -> bytes:
+def with_exported_schema(model: Buffer, path: Path) -> Buffer:
     """Return a model file's content, with the schema from its export metadata (FILE.json) if it has none itself."""
     try:
         metadata_path = path.with_name(f"{path.name}.json")
         metadata = msgspec.json.decode(metadata_path.read_bytes(), type=_ExportMetadata)
-        if read_schema(model) is None and metadata.digest == compute_digest(model):
-            parts = with_metadata(model, metadata.schema.to_metadata())
-            return b"".join(parts)
+        if read_schema(model) is None and metadata.digest == hash_buffer(model):
+            return compose_file(read_tensors(model), metadata.schema.to_metadata())
     except (OSError, msgspec.MsgspecError, RemoteError):
         pass  # ``missing_schema_warning`` and the trainer report these cases
     return model

@@ -1,5 +1,6 @@
 """Loading, validation and rendering of study files."""
 
+import os
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -8,6 +9,7 @@ import msgspec
 import numpy as np
 
 from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.common.zero_copy import Buffer
 from appliance.config.template import Value, render_nested_table, render_pairs, render_section
 from appliance.config.toml import convert_typed, parse_toml, read_config_text
 from appliance.protocol.settings import Delivery
@@ -16,6 +18,7 @@ from appliance.protocol.study_validation import find_study_error, supports_secur
 from appliance.study_setup.exported_model import to_initial_model
 from appliance.study_setup.initial_constraints import validate_exported_constraints
 from appliance.study_setup.initial_schema import with_exported_schema
+from appliance.system.file_buffer import FileBuffer
 from appliance.task_types.registry import task_type
 
 _INLINE_SOURCE = "the study"
@@ -85,8 +88,8 @@ def _validate_task_options(study: Study, path: Path | str) -> None:
         raise ConfigurationError(f"{path}: {error}") from None
 
 
-def read_initial_model(study: Study, base_dir: Path) -> bytes | None:
-    """Return the initial model file that ``study.initial`` names, or None if it names no file.
+def read_initial_model(study: Study, base_dir: Path) -> Buffer | None:
+    """Return the initial model file that ``study.initial`` names, or None if it names no file. It is not loaded.
 
     A relative path is resolved against ``base_dir``, the study file's directory. Raises ConfigurationError.
     """
@@ -95,7 +98,7 @@ def read_initial_model(study: Study, base_dir: Path) -> bytes | None:
 
     path = base_dir / study.initial
     try:
-        model = path.read_bytes()
+        model = _open_model(path)
     except OSError as error:
         raise ConfigurationError(f"initial: {path} can't be read ({error.strerror})") from None
 
@@ -104,6 +107,12 @@ def read_initial_model(study: Study, base_dir: Path) -> bytes | None:
     # A program exchanges its whole state dict, and a task only what it trains.
     initial = to_initial_model(model, keeps_added_tensors=task_type(study.task).runs_program)
     return with_exported_schema(initial, path)
+
+
+def _open_model(path: Path) -> Buffer:
+    if not path.is_file():
+        return path.read_bytes()  # a pipe can be read only once
+    return FileBuffer(os.open(path, os.O_RDONLY), path.parent)
 
 
 def parse_study(text: str, path: Path | str) -> Study:

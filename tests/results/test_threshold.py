@@ -78,7 +78,7 @@ def test_threshold_leaves_the_model_unchanged_and_is_exported(kind, given):
     study = build_study(kind, {KEY: 0.2})
     config = load(node_files()[0])
     export = Export(config=config, study=study, entry=entry(2, 0.9), model=model, form="safetensors", own=False)
-    assert json.loads(export.metadata(model, ""))["threshold"] == 0.2
+    assert json.loads(export.metadata(digest, ""))["threshold"] == 0.2
 
 
 @pytest.mark.parametrize(

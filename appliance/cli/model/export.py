@@ -1,6 +1,8 @@
 """``p2pfl-node model export``: writes a committed model to a file."""
 
+import hashlib
 import textwrap
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,9 +21,10 @@ from appliance.cli.shared.model_options import (
 from appliance.cli.shared.options import config_option, digest_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
-from appliance.common.ids import StudyName, Version
+from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
+from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.config.config import load
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
@@ -33,6 +36,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.system.files import state_errors, write_atomically
+from appliance.system.temp_files import SpoolFile
 
 _WITHHELD_NOTE = "The metadata omits this version's metrics, as the report does: they could reveal a site's counts."
 _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personalized one, that needs sudo and --own."
@@ -43,13 +47,19 @@ _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personal
     short_help="Export a model version to a file.",
     examples={
         "Export the weights of the best model": "p2pfl-node model export best --study risk --out risk.safetensors",
+        "Export a language model for transformers": (
+            "p2pfl-node model export best --study chat --dtype network --tied-once --out model.safetensors"
+        ),
         "Export gradient-boosted trees for LightGBM": (
             "p2pfl-node model export best --study risk --format lightgbm --out risk.txt"
         ),
     },
     sections=[
         Section(title="Model", names=["--study", "--own"]),
-        Section(title="Output", names=["--out", "--format", "--complete", "--adapter-config", "--force"]),
+        Section(
+            title="Output",
+            names=["--out", "--format", "--complete", "--dtype", "--tied-once", "--adapter-config", "--force"],
+        ),
     ],
 )
 @config_option
@@ -71,6 +81,14 @@ _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personal
 )
 @click.option("--complete", is_flag=True, help="Add the task's frozen tensors to a safetensors file.")
 @click.option(
+    "--dtype",
+    type=click.Choice(["float32", "network"]),
+    default="float32",
+    show_default=True,
+    help="Write a safetensors file in float32, or each tensor in its dtype in the network, such as bfloat16.",
+)
+@click.option("--tied-once", is_flag=True, help="Write tied tensors to a safetensors file under their first name only.")
+@click.option(
     "--adapter-config",
     type=click.Path(path_type=Path),
     help="The adapter_config.json of a program that did not record it.",
@@ -88,6 +106,8 @@ def export(
     *,
     adapter_config: Path | None,
     complete: bool,
+    dtype: str,
+    tied_once: bool,
     own: bool,
     force: bool,
     digest: str,
@@ -97,7 +117,9 @@ def export(
     The model is verified against its digest. Formats that need the task's network run the study's code, and so
     need this site's consent if that is another member's.
     """
-    _validate_options(form, complete=complete, adapter_config=adapter_config)
+    has_network_dtypes = dtype == "network"
+    weights_options = {"--complete": complete, "--dtype": has_network_dtypes, "--tied-once": tied_once}
+    _validate_options(form, weights_options, adapter_config)
     config = load(file)
     if own and not can_read_trainer_dir(config):
         raise OperatorError(
@@ -111,27 +133,40 @@ def export(
     entry = api.lineage_entry(version, study)
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
-        model = api.model(entry)
+        model = _download(api, entry, output)
         details = api.study(entry.study, archived=True)
     warn_of_restarted_selection(version, details.view)
     if _withholds_metrics(api, entry):
         entry = replace(entry, metrics=None, margins={})
         _print_notes([_WITHHELD_NOTE])
 
-    conversion = Export(config=config, study=details.study, entry=entry, model=model, form=form, own=own)
+    conversion = Export(
+        config=config,
+        study=details.study,
+        entry=entry,
+        model=model,
+        form=form,
+        own=own,
+        has_network_dtypes=has_network_dtypes,
+        has_tied_once=tied_once,
+    )
     if details.study.is_evaluation_only and details.source_study:
         conversion.source = {"study": details.source_study, "version": details.source_version}
 
+    torch_version = ""
     if conversion.needs_task(complete=complete, adapter_config=adapter_config):
         job = _create_job(conversion, api, complete=complete, adapter_config=adapter_config)
         converted = run_job(job, LocalSite(file=file, config=config), digest=digest)
+        content = _accept_result(conversion, converted)
+        torch_version = converted.torch_version
     else:
-        converted = _convert_without_task(conversion, description, complete=complete, adapter_config=adapter_config)
+        with show_progress(f"converting {description}"):
+            content = conversion.convert(complete=complete, adapter_config=adapter_config)
 
-    size = _write_files(output, conversion, converted)
+    size = _write_files(output, conversion, content, torch_version)
     click.echo(f"{output.path}: {description}")
     click.echo(wrap(f"{form}, {size} bytes; {output.metadata_file}: metadata", "  "))
-    _print_notes(converted.notes)
+    _print_notes(conversion.notes)
     if form in ("safetensors", "committed") and out.suffix.lower() in (".pt", ".pth"):
         _print_loading_line(out)
     if not can_read_trainer_dir(config):
@@ -179,9 +214,19 @@ def _withholds_metrics(api: NodeApi, entry: LineageEntry) -> bool:
     return total.is_withheld or has_other_rows
 
 
-def _validate_options(form: str, *, complete: bool, adapter_config: Path | None) -> None:
-    if complete and form != "safetensors":
-        raise OperatorError("--complete applies only to --format safetensors")
+def _download(api: NodeApi, entry: LineageEntry, output: _Output) -> Buffer:
+    """Return the verified model, in a file without a name. That file is on the output's disk: /tmp may be memory."""
+    require_trusted_output(output.path)
+    spool = SpoolFile(output.metadata_file.parent)
+    for chunk in api.model_chunks(entry):
+        spool.write(chunk)
+    return spool.buffer()
+
+
+def _validate_options(form: str, weights_options: dict[str, bool], adapter_config: Path | None) -> None:
+    for option, is_given in weights_options.items():
+        if is_given and form != "safetensors":
+            raise OperatorError(f"{option} applies only to --format safetensors")
     if adapter_config and form != "peft":
         raise OperatorError("--adapter-config applies only to --format peft")
 
@@ -195,7 +240,7 @@ def _create_job(conversion: Export, api: NodeApi, *, complete: bool, adapter_con
         config=conversion.config,
         study=conversion.study,
         entry=conversion.entry,
-        model=conversion.model,
+        model=conversion.model_bytes,
         form=conversion.form,
         own=conversion.own,
         complete=complete,
@@ -205,29 +250,28 @@ def _create_job(conversion: Export, api: NodeApi, *, complete: bool, adapter_con
     )
 
 
-def _convert_without_task(
-    conversion: Export, description: str, *, complete: bool, adapter_config: Path | None
-) -> Converted:
-    with show_progress(f"converting {description}"):
-        content = conversion.convert(complete=complete, adapter_config=adapter_config)
-    return Converted(content=content, notes=conversion.notes)
+def _accept_result(conversion: Export, converted: Converted) -> Buffer | dict[str, bytes]:
+    """Return the export that a job's result stands for, and keep the job's notes."""
+    conversion.notes += converted.notes
+    if conversion.form == "safetensors" and isinstance(converted.content, bytes):
+        return conversion.weights(from_task=converted.content)
+    return converted.content
 
 
-def _write_files(output: _Output, conversion: Export, converted: Converted) -> int:
+def _write_files(output: _Output, conversion: Export, content: Buffer | dict[str, bytes], torch_version: str) -> int:
     """Write the converted model and its metadata. Return the size of the model's files in bytes."""
-    files = _assign_paths(converted.content, output.model_files)
-    metadata = conversion.metadata(converted.content, converted.torch_version)
+    files = _assign_paths(content, output.model_files)
 
     require_trusted_output(output.path)
     with show_progress(f"writing {output.path.name}"):
         if conversion.form == "peft":
             with state_errors("create", output.path):
                 output.path.mkdir(exist_ok=True)
-        for path, content in files.items():
-            _write_verified(path, content, overwrite=output.overwrite)
+        digests = {path: _write_verified(path, file, overwrite=output.overwrite) for path, file in files.items()}
+        metadata = conversion.metadata(digests.get(output.path), torch_version)
         _write_verified(output.metadata_file, metadata + b"\n", overwrite=output.overwrite)
 
-    return sum(len(content) for content in files.values())
+    return sum(len(file) for file in files.values())
 
 
 def _print_notes(notes: list[str]) -> None:
@@ -241,13 +285,23 @@ def _print_loading_line(path: Path) -> None:
     click.echo(f"  state_dict = safetensors.torch.load_file({str(path)!r})", err=True)
 
 
-def _write_verified(path: Path, content: bytes, *, overwrite: bool) -> None:
-    write_atomically(path, content, mode=0o644, overwrite=overwrite)
-    if path.read_bytes() != content:
-        raise OperatorError(f"{path} differs from what was written to it; check the disk")
+def _write_verified(path: Path, content: Buffer, *, overwrite: bool) -> Digest:
+    """Write a file one chunk at a time, read it again, and return its digest."""
+    hasher = hashlib.sha256()
+
+    def hashed_chunks() -> Iterator[bytes | memoryview]:
+        for chunk in read_chunks(content):
+            hasher.update(chunk)
+            yield chunk
+
+    write_atomically(path, hashed_chunks(), mode=0o644, overwrite=overwrite)
+    with state_errors("read", path), path.open("rb") as file:
+        if hashlib.file_digest(file, "sha256").digest() != hasher.digest():
+            raise OperatorError(f"{path} differs from what was written to it; check the disk")
+    return f"sha256:{hasher.hexdigest()}"
 
 
-def _assign_paths(content: bytes | dict[str, bytes], targets: list[Path]) -> dict[Path, bytes]:
+def _assign_paths(content: Buffer | dict[str, bytes], targets: list[Path]) -> dict[Path, Buffer]:
     """Return the content of each target. Raises OperatorError if the study's code has returned other files."""
     if isinstance(content, dict):
         expected_names = {path.name for path in targets}

@@ -32,6 +32,7 @@ from appliance.cli.study.wait import (
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning, wrap
+from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config, load
 from appliance.consent.approvals import Approvals
 from appliance.node.status.formatting import (
@@ -151,7 +152,7 @@ def propose(file: Path, study_file: Path, *, follows: bool) -> None:
         _print_started(await_automatic_approvals(api, name))
 
 
-def _read_study(study_file: Path, config: Config) -> tuple[Study, bytes | None, Bundle | None]:
+def _read_study(study_file: Path, config: Config) -> tuple[Study, Buffer | None, Bundle | None]:
     """Return a file's study, initial model and code, and print the warnings about its settings."""
     new_study, notice = load_study_with_warning(study_file, len(config.cluster.members))
     initial = read_initial_model(new_study, study_file.parent)
@@ -187,7 +188,7 @@ def _first_is_trial(config: Config) -> bool:
         return False  # the node itself reports an invalid study file
 
 
-def _warn_of_missing_schema(api: NodeApi, new_study: Study, initial: bytes | None) -> None:
+def _warn_of_missing_schema(api: NodeApi, new_study: Study, initial: Buffer | None) -> None:
     # Searching all lineages is needed only for a file that has no schema itself.
     origin = None
     if initial and missing_schema_warning(new_study, initial, origin=None):
@@ -197,7 +198,7 @@ def _warn_of_missing_schema(api: NodeApi, new_study: Study, initial: bytes | Non
 
 
 def _submit_study(
-    file: Path, api: NodeApi, new_study: Study, initial: bytes | None, bundle: Bundle | None, *, gives_up: bool
+    file: Path, api: NodeApi, new_study: Study, initial: Buffer | None, bundle: Bundle | None, *, gives_up: bool
 ) -> None:
     _warn_of_missing_schema(api, new_study, initial)
     run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial, bundle), gives_up=gives_up)

@@ -8,25 +8,30 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+import numpy as np
 
 from appliance.aggregation.model_description import read_description, read_layout_with_roles, role_of
 from appliance.aggregation.model_schema import Schema, find_schema_difference
-from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata, serialize_arrays
+from appliance.aggregation.serialization import network_arrays, read_metadata, read_network_layout
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.aggregation.trees.monotone_check import verify_constraints
-from appliance.common.errors import OperatorError
-from appliance.common.ids import compute_digest
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Digest
+from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config
 from appliance.jobs.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.jobs.model.cohort_disclosure import export_notes
+from appliance.jobs.model.network_dtypes import SAFETENSORS_DTYPES, to_network_dtype
 from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.expectations import describe_expectations
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.sdk.views.models import LineageEntry
+from appliance.site.tied_tensors import find_tied
 from appliance.study_setup.exported_model import converted_metadata
 from appliance.study_setup.initial_schema import model_schema
+from appliance.study_setup.tensor_file import StoredTensor, compose_file, load_bytes, read_tensors
 from appliance.task_types.monotone_constraints import describe_constraints
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import parse_options
@@ -42,6 +47,7 @@ _LOCAL_MODEL_WARNING = (
     "this program includes a local model trained on one site's data alone; it should not leave that site"
 )
 _OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
+_TIED_KEY = "tied"
 
 
 @dataclass
@@ -54,17 +60,20 @@ class Export:
         load_task: creates the study's task; None outside an ``ExportJob``.
         notes: what the operator must know to use the result.
         source: in an evaluation, the ``study`` that had the model and its ``version`` there.
+        has_network_dtypes, has_tied_once: whether ``--dtype network`` and ``--tied-once`` are given.
     """
 
     config: Config
     study: Study
     entry: LineageEntry
-    model: bytes
+    model: Buffer
     form: str
     own: bool
     load_task: "Callable[[], Task] | None" = None
     notes: list[str] = field(default_factory=list)
     source: dict[str, object] = field(default_factory=dict)
+    has_network_dtypes: bool = False
+    has_tied_once: bool = False
 
     def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
         """Return whether ``convert`` creates the task, which may read the data and run the study's code."""
@@ -78,8 +87,11 @@ class Export:
             return self.own or not self._is_program_adapter(adapter_config)
         return self.own or complete
 
-    def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
-        """Return the file, or a directory's files by name."""
+    def convert(self, *, complete: bool, adapter_config: Path | None) -> Buffer | dict[str, bytes]:
+        """Return the file, or a directory's files by name.
+
+        If a safetensors file needs the task, return only what the task adds, which is the argument of ``weights``.
+        """
         task_type(self.study.task).validate_export(self.study, self.form)
         self.notes += export_notes(self.study.task)
         if self._expected_inputs:
@@ -101,24 +113,52 @@ class Export:
         if self.form == "committed":
             return self.model
 
-        content = self._export_weights(complete=complete or self.own)
-        if content is not self.model:
-            self.notes.append("For the evidence check, export the signed bytes with --format committed.")
-        return content
+        if (complete or self.own) and not self._has_all_tensors:
+            return self._task_tensors()
+        return self.weights()
 
-    def metadata(self, content: bytes | dict[str, bytes], torch_version: str) -> bytes:
-        """Return the metadata of what ``convert`` has returned."""
+    def weights(self, from_task: Buffer | None = None) -> Buffer:
+        """Return a file for ``load_state_dict``: the committed bytes, if they need no change. It is not in memory."""
+        stored = read_tensors(self.model)
+        tensors = {tensor.name: stored[tensor.name] for tensor in read_network_layout(self.model)}
+        clamped = self._clamped_variances(tensors)
+        tensors |= clamped
+        if self.has_network_dtypes:
+            tensors = self._in_network_dtypes(tensors)
+
+        added: dict[str, StoredTensor] = {}
+        if from_task is None:
+            tied = self._tied_names()
+        else:
+            added, tied = _parse_task_tensors(from_task, tensors)
+        if not self.has_tied_once:
+            named = tensors | added
+            added |= {alias: named[name] for alias, name in tied.items()}
+
+        schema = self._schema or Schema()
+        metadata = {**schema.to_metadata(), **read_metadata(self.model)}
+        if self.has_network_dtypes or self.has_tied_once:
+            metadata["format"] = "pt"  # transformers 4 rejects a file whose metadata lacks it
+        elif from_task is None and not added and not clamped and len(tensors) == len(stored):
+            return self.model
+
+        self.notes.append("For the evidence check, export the signed bytes with --format committed.")
+        metadata = converted_metadata(metadata, self.entry.digest, added)
+        return compose_file(tensors | added, metadata)
+
+    def metadata(self, file_digest: Digest | None, torch_version: str) -> bytes:
+        """Return the export's metadata. ``file_digest`` is that of the written file, if it is known."""
         if self.form in PROGRAM_FORMATS:
             # Exported programs are not guaranteed to load in another version of PyTorch.
             return self._metadata(task=self.study.task, torch=torch_version)
-        if self.form == "lightgbm" or isinstance(content, dict):
+        if self.form in ("lightgbm", "peft"):
             return self._metadata(task=self.study.task)
-        return self._metadata(file_digest=compute_digest(content))
+        return self._metadata(file_digest=file_digest)
 
     def _verify_constraints(self) -> None:
         """Check the study's monotone constraints against every tree, and note them."""
         columns = parse_options(self.study.task.options).columns
-        forest = parse_forest(self.model)
+        forest = parse_forest(self.model_bytes)
         if forest.numeric_features != len(columns.numbers):
             raise OperatorError("this version's trees are for other columns than the study's; use an earlier version")
 
@@ -132,45 +172,49 @@ class Export:
             return False
         return bool(self._task.local_layers)
 
-    def _export_weights(self, *, complete: bool) -> bytes:
-        """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
-        arrays = network_arrays(self.model)
-        clamped = self._clamped_variances(arrays)
-        arrays |= clamped
-
-        schema = self._schema or Schema()
-        metadata = {**schema.to_metadata(), **read_metadata(self.model)}
-        if complete and not self._has_all_tensors:
-            return self._complete_weights(arrays, metadata)
-
-        tied = self._tied_names()
-        is_changed = bool(tied or clamped)
-        if not is_changed and len(arrays) == len(read_layout(self.model)):
-            return self.model
-
-        arrays |= {alias: arrays[name] for alias, name in tied.items()}
-        return serialize_arrays(arrays, converted_metadata(metadata, self.entry.digest, tied))
-
-    def _clamped_variances(self, arrays: Arrays) -> Arrays:
+    def _clamped_variances(self, tensors: dict[str, StoredTensor]) -> dict[str, StoredTensor]:
         """Return the running variances that have negative values, clamped to 0. A program's model is not clamped."""
         # Quantization may have made a variance negative. The metrics were computed after ``Network.load`` clamped it.
         statistics = [tensor.name for tensor in read_layout_with_roles(self.model) if role_of(tensor) == "statistic"]
-        variances = [name for name in statistics if name.endswith("running_var")]
-        negative = [name for name in variances if (arrays[name] < 0).any()]
         if task_type(self.study.task).runs_program:
             return {}
-        return {name: arrays[name].clip(0) for name in negative}
 
-    def _complete_weights(self, arrays: Arrays, metadata: dict[str, str]) -> bytes:
-        """Return a file with ``arrays``, and with all other tensors of the task's network."""
+        clamped = {}
+        for name in statistics:
+            if name.endswith("running_var") and (np.frombuffer(tensors[name].content[:], "<f4") < 0).any():
+                clamped[name] = tensors[name].converted("F32", lambda values: values.clip(0))
+        return clamped
+
+    def _in_network_dtypes(self, tensors: dict[str, StoredTensor]) -> dict[str, StoredTensor]:
+        description = read_description(self.model)
+        if description is None:
+            raise OperatorError(
+                "this model does not record its network's dtypes, as it has no description of its tensors; remove "
+                "--dtype network"
+            )
+
+        converted = {}
+        for tensor in description.tensors:
+            if tensor.dtype not in SAFETENSORS_DTYPES:
+                raise OperatorError(
+                    f"the tensor {tensor.name} can't be written as {tensor.dtype}; remove --dtype network"
+                )
+            converted[tensor.name] = to_network_dtype(tensor.name, tensors[tensor.name], tensor.dtype)
+        return converted
+
+    def _task_tensors(self) -> bytes:
+        """Return a file with the tensors of the task's network that the model lacks. Its metadata has the ties."""
         from appliance.trainer.export.program import load_network
-        from appliance.trainer.export.state_dict import complete_state_dict, find_gaps
+        from appliance.trainer.export.state_dict import Gaps, complete_state_dict, find_gaps
 
-        network = load_network(self._task, self.model, self.study.training.seed, self._layer_store).module
-        gaps = find_gaps(network, arrays)
-        arrays |= {alias: arrays[name] for alias, name in gaps.tied.items()}
-        metadata = converted_metadata(metadata, self.entry.digest, [*gaps.tied, *gaps.missing])
-        return complete_state_dict(self._task, network, arrays, gaps, metadata)
+        network = load_network(self._task, self.model_bytes, self.study.training.seed, self._layer_store).module
+        gaps = find_gaps(network, network_arrays(self.model_bytes))
+
+        state = network.state_dict()
+        tied = gaps.tied | find_tied({name: state[name] for name in gaps.missing})
+        gaps = Gaps(tied=tied, missing=[name for name in gaps.missing if name not in tied])
+        metadata = {_TIED_KEY: msgspec.json.encode(gaps.tied).decode()}
+        return complete_state_dict(self._task, network, arrays={}, gaps=gaps, metadata=metadata)
 
     def _tied_names(self) -> dict[str, str]:
         """Return the stored tensor's name for each alias of a tied tensor, and note what else the model lacks."""
@@ -189,7 +233,7 @@ class Export:
 
     def _export_lightgbm(self) -> bytes:
         assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
-        forest = parse_forest(self.model)
+        forest = parse_forest(self.model_bytes)
         if not forest.finished_trees:
             raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
         names = [*self._schema.numbers, *self._schema.categories]
@@ -204,14 +248,14 @@ class Export:
 
     def _export_adapter(self, config_file: Path | None) -> dict[str, bytes]:
         if self._is_program_adapter(config_file):
-            config, weights = program_adapter(self.model, config_file)
+            config, weights = program_adapter(self.model_bytes, config_file)
             return adapter_files(config, weights, self.study.task.options)
 
         task = self._task
         from appliance.trainer.export.adapter import export_adapter
         from appliance.trainer.export.program import load_network
 
-        network = load_network(task, self.model, self.study.training.seed, self._layer_store)
+        network = load_network(task, self.model_bytes, self.study.training.seed, self._layer_store)
         config, weights = export_adapter(task, network)
         return adapter_files(config, weights, self.study.task.options)
 
@@ -229,7 +273,7 @@ class Export:
         study = self.study
         task = self._task
         layers = self._layer_store
-        metadata = self.metadata(content=b"", torch_version=TORCH_VERSION)
+        metadata = self.metadata(file_digest=None, torch_version=TORCH_VERSION)
 
         personalized = None
         if self.own and not layers:
@@ -239,7 +283,7 @@ class Export:
         if study.kind.sums_histograms:
             load = functools.partial(load_model, parse_options(study.task.options))
 
-        model = recalibrate(self.model, self.entry.metrics)
+        model = recalibrate(self.model_bytes, self.entry.metrics)
         files = {METADATA_FILE: metadata.decode()}
         seed = study.training.seed
         if self.form == "torch":
@@ -277,6 +321,11 @@ class Export:
     @property
     def _has_all_tensors(self) -> bool:
         return task_type(self.study.task).has_complete_model
+
+    @functools.cached_property
+    def model_bytes(self) -> bytes:
+        """The whole model in memory, for the formats that can't stream it."""
+        return load_bytes(self.model)
 
     @functools.cached_property
     def _schema(self) -> Schema | None:
@@ -328,3 +377,18 @@ class Export:
             metadata["warning"] = _LOCAL_MODEL_WARNING
 
         return msgspec.json.format(msgspec.json.encode(metadata), indent=2)
+
+
+def _parse_task_tensors(file: Buffer, model: dict[str, StoredTensor]) -> tuple[dict[str, StoredTensor], dict[str, str]]:
+    """Return the tensors and the ties of ``Export._task_tensors``. A study's code can forge that file."""
+    error = OperatorError("the study's code has returned tensors that don't complete this model; nothing was written")
+    try:
+        added = read_tensors(file)
+        tied = msgspec.json.decode(read_metadata(file).get(_TIED_KEY, ""), type=dict[str, str])
+    except (RemoteError, msgspec.MsgspecError):
+        raise error from None
+
+    replaces_tensor = not model.keys().isdisjoint([*added, *tied])
+    if replaces_tensor or not {*model, *added}.issuperset(tied.values()):
+        raise error
+    return added, tied

@@ -16,6 +16,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
+from appliance.study_setup.tensor_file import load_bytes
 from appliance.tables.read_mode import read_mode
 from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.programs.environment import find_task_dataset, task_environment
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Converted(Struct, frozen=True):
-    """The exported file, or a directory's files by name, and what the operator must know to use them."""
+    """The result of ``Export.convert``, and what the operator must know to use it."""
 
     content: bytes | dict[str, bytes]
     notes: list[str]
@@ -87,6 +88,9 @@ class ExportJob(Job[Converted], frozen=True):
                 load_task=functools.partial(self._load_task, cleanup),
             )
             content = export.convert(complete=self.complete, adapter_config=adapter_config)
+
+        if not isinstance(content, dict):
+            content = load_bytes(content)
         return Converted(content=content, notes=export.notes, torch_version=TORCH_VERSION)
 
     def _load_task(self, cleanup: contextlib.ExitStack) -> "Task":

@@ -288,7 +288,7 @@ def test_tabular_options_are_validated_on_load(tmp_path: Path, options: str, pro
 
 def test_initial_model_is_read_relative_to_study_file_unless_it_names_a_study(tmp_path: Path) -> None:
     (tmp_path / "model").write_bytes(b"weights")
-    assert read_initial_model(Study("s", initial="model"), tmp_path) == b"weights"
+    assert read_initial_model(Study("s", initial="model"), tmp_path)[:] == b"weights"
     assert read_initial_model(Study("s", initial="study:other"), tmp_path) is None
     assert read_initial_model(Study("s"), tmp_path) is None
     with pytest.raises(ConfigurationError, match=f"^initial: {tmp_path / 'none'} can't be read"):

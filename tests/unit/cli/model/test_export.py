@@ -29,6 +29,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.start import find_origin
 from appliance.sdk.client import NodeApi
 from appliance.sdk.node import Node
+from appliance.site.program_model import ProgramModel
 from appliance.study_setup.study_file import read_initial_model
 from appliance.trainer.export.onnx_model import _open_session
 from appliance.trainer.export.synthetic_task import create_synthetic_task
@@ -67,6 +68,8 @@ class Plain(Task):
         if "frozen" in self.options:
             layers[3].requires_grad_(False)
             layers.register_buffer("order", torch.arange(3))
+        if "frozen tie" in self.options:
+            layers[2].weight = layers[0].weight.requires_grad_(False)
         if "view" in self.options:
             layers.register_parameter("row", nn.Parameter(ROWS[0], requires_grad=False))
         if "adapter" in self.options:
@@ -127,7 +130,7 @@ class Site:
         return " ".join(result.stderr.split())
 
     def as_initial_model(self):
-        return read_initial_model(replace(self.study, initial=self.out.name), self.out.parent)
+        return read_initial_model(replace(self.study, initial=self.out.name), self.out.parent)[:]
 
 
 @pytest.fixture
@@ -199,6 +202,35 @@ async def test_frozen_tensors_are_named_and_complete_adds_them(site):
     network.load_state_dict(load_file(site.out))
     assert_same_outputs(network, trained)
     assert site.trainer.initial_model(site.as_initial_model()) == site.trainer.initial_model(site.model)
+
+
+@pytest.mark.parametrize("tie", ["tied", "frozen tie"])
+async def test_complete_writes_tied_tensors_once_only_on_request(site, tie):
+    site.train(frozen=True, **{tie: True})
+    await site.export("--complete")
+    twice = load_file(site.out)
+    assert torch.equal(twice["2.weight"], twice["0.weight"])
+
+    await site.export("--complete", "--tied-once", "--dtype", "network")
+    assert load_file(site.out).keys() == twice.keys() - {"2.weight"}
+    assert site.trainer.initial_model(site.as_initial_model()) == site.trainer.initial_model(site.model)
+
+
+async def test_language_model_in_its_own_dtype_loads_in_transformers_and_starts_another_study(site, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    config = transformers.GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=1)
+    network = transformers.GPT2LMHeadModel(config).to(torch.bfloat16)
+    program = ProgramModel(network.state_dict())
+    site.commit(TaskSettings("script"), bytes(program.initial_model(b"")[:]), "fedadam")
+    config.save_pretrained(tmp_path / "chat")
+    site.out = tmp_path / "chat" / "model.safetensors"
+
+    await site.export("--dtype", "network", "--tied-once")
+    assert "lm_head.weight" not in load_file(site.out)
+    assert {tensor.dtype for tensor in load_file(site.out).values()} == {torch.bfloat16}
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(site.out.parent, dtype=torch.bfloat16)
+    torch.testing.assert_close(loaded.state_dict(), network.state_dict(), rtol=0, atol=0)
+    assert program.initial_model(site.as_initial_model())[:] == program.initial_model(b"")[:]
 
 
 async def test_complete_rejects_frozen_view_of_row(site):
