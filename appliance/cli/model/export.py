@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import click
+from msgspec import UNSET
 from msgspec.structs import replace
 
+from appliance.aggregation.score_statistics import merge_small_bins
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.model_options import (
@@ -139,6 +141,9 @@ def export(
     if _withholds_metrics(api, entry):
         entry = replace(entry, metrics=None, margins={})
         _print_notes([_WITHHELD_NOTE])
+    elif entry.metrics is not None and entry.metrics.scores is not UNSET:
+        scores = merge_small_bins(entry.metrics.scores)
+        entry = replace(entry, metrics=replace(entry.metrics, scores=scores))
 
     conversion = Export(
         config=config,

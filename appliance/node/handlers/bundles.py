@@ -56,6 +56,7 @@ class BundleHandler(Handler):
                 blobs=self._mesh.transfers.blobs,
                 models=self._models,
                 on_too_large=lambda _: None,
+                executor=self._executor,
                 is_background=lambda: False,
             )
             await download.run()

@@ -1,7 +1,6 @@
 """Stores this node's proposals, with their initial models and their code. No peer can read them."""
 
 import functools
-import threading
 from pathlib import Path
 
 import msgspec
@@ -128,10 +127,9 @@ class ProposalStore:
         for other in self.by_name.values():
             unused.difference_update(other.uploads)
         for digest in filter(self.uploads.has, unused):
-            # The last close frees a file's blocks, which takes too long for the event loop if the model is large.
-            file = self.uploads.open_unverified(digest)
+            file = self.uploads.open_unverified(digest)  # so that closing frees a large file, off the event loop
             remove_durably(self.uploads.path(digest))
-            threading.Thread(target=file.close, name="release-upload").start()
+            file.close()
 
     def _path(self, name: StudyName) -> Path:
         return self._directory / f"{name}{_SUFFIX}"

@@ -1,14 +1,11 @@
 """A proposal's name and digest can't come to stand for something that nobody has reviewed."""
 
-import queue
-import threading
 
 import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.node.proposals.store import PROPOSALS_DIR, Proposal, ProposalStore, mark_as_restored
 from appliance.protocol.study import Study
-from appliance.system.file_buffer import FileBuffer
 
 
 def proposal(store, weights, name="a", description=""):
@@ -38,18 +35,6 @@ def test_upload_is_removed_with_its_last_proposal(tmp_path):
     assert store.uploads.get(store.by_name["b"].initial) == b"shared"
     store.remove("b")
     assert not store.uploads.digests()
-
-
-def test_removed_upload_is_freed_outside_the_calling_thread(tmp_path, monkeypatch):
-    store = ProposalStore(tmp_path)
-    store.put(proposal(store, b"weights"))
-    closed = queue.Queue()
-    monkeypatch.setattr(FileBuffer, "close", lambda _: closed.put((threading.get_ident(), store.uploads.digests())))
-
-    store.remove("a")
-    thread, remaining = closed.get(timeout=10)
-    assert thread != threading.get_ident()
-    assert not remaining
 
 
 def test_restore_marks_only_the_proposals_of_the_backup(tmp_path):

@@ -16,7 +16,7 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.system.file_buffer import FileBuffer
 
 
-def layout_of(directory, sizes, compression="none"):
+def layout_of(directory, sizes, compression="float32"):
     """Return the layout for a model in a sparse file."""
     tensors = tuple(TensorLayout(name=f"w{index}", dtype="F32", shape=(size,)) for index, size in enumerate(sizes))
     path = directory / "model"
@@ -41,7 +41,7 @@ def test_layout_of_seven_billion_parameters_lists_no_blocks(tmp_path):
     assert peak < 2**20
 
 
-@pytest.mark.parametrize("compression", ["none", "int8"])
+@pytest.mark.parametrize("compression", ["float32", "int8"])
 def test_blocks_from_any_word_are_the_rest_of_all_blocks(tmp_path, compression):
     layout = layout_of(tmp_path, [0, 2**17, 5, 0, 200_001, 0], compression)
     blocks = list(layout.blocks())
