@@ -1,6 +1,5 @@
 """A proposal's name and digest can't come to stand for something that nobody has reviewed."""
 
-
 import pytest
 
 from appliance.common.errors import OperatorError
