@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from appliance.protocol.settings import Consensus
+from appliance.trainer.vision import declare_operators
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.waiting import until
 
@@ -50,6 +51,7 @@ def test_study_survives_its_leader_and_its_export_loads_in_transformers(tmp_path
     import torch  # noqa: PLC0415 - only this test needs them
     from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415
 
+    declare_operators()
     pretrained = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", dtype=torch.bfloat16)
     pretrained.save_pretrained(tmp_path / "pretrained")
     tokens = AutoTokenizer.from_pretrained("distilbert/distilgpt2")(TEXT, return_tensors="pt").input_ids
