@@ -23,7 +23,7 @@ from p2pfl_node import federate
 
 model = AutoModelForCausalLM.from_pretrained(sys.argv[1], dtype=torch.bfloat16)
 tokens = torch.tensor([[int(token) for token in sys.argv[2:]]])
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 
 @torch.no_grad()
 def evaluate():
@@ -89,4 +89,12 @@ def test_study_survives_its_leader_and_its_export_loads_in_transformers(tmp_path
     assert not any(report.values())
     assert tuned.dtype == torch.bfloat16
     assert tuned.lm_head.weight is tuned.transformer.wte.weight
-    assert tuned(tokens, labels=tokens).loss < 0.9 * pretrained(tokens, labels=tokens).loss
+
+    # All sites have the same text, so the study equals two steps at one site.
+    optimizer = torch.optim.SGD(pretrained.parameters(), lr=0.001)
+    for _ in range(2):
+        pretrained(tokens, labels=tokens).loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    expected = pretrained(tokens, labels=tokens).loss.item()
+    assert tuned(tokens, labels=tokens).loss.item() == pytest.approx(expected, rel=0.01)
