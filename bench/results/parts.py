@@ -253,7 +253,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
     "plain_tcp": Benchmark("python -m bench.wan --congestion-control bbr cubic", _plain_tcp, opt_in=True),
     "cost": Benchmark("python -m bench.round_cost --suite", _cost),
-    "sizes": Benchmark("python -m bench.round_cost --sizes --warm-up 1 --timeout 7200", _sizes, opt_in=True),
+    "sizes": Benchmark("python -m bench.round_cost --sizes --warm-up 1 --rounds 1 --timeout 7200", _sizes, opt_in=True),
     "exchange": Benchmark("python -m bench.peers.exchange --baseline 9558dad6", _by_case, opt_in=True),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "exactness": Benchmark("python -m bench.exactness DATA", _exactness, opt_in=True),
