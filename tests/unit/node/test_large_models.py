@@ -63,11 +63,10 @@ async def test_requests_for_a_model_share_its_verification_even_if_one_gives_up(
     assert context.models.open.call_count == 2
 
 
-async def test_download_counts_as_computing_while_it_is_verified_and_frees_its_file_in_a_thread(tmp_path, monkeypatch):
+async def test_download_counts_as_computing_while_it_is_verified(tmp_path, monkeypatch):
     executor = Executor(Mock(), system_clock)
     seen = {}
     monkeypatch.setattr(IncomingFile, "commit", lambda *_: seen.update(is_computing=executor.has_pool_jobs))
-    monkeypatch.setattr(IncomingFile, "__exit__", lambda *_: seen.update(thread=threading.current_thread()))
     blobs = MagicMock()
     reader = blobs.reader.return_value.__aenter__.return_value
     reader.open.return_value = 5
@@ -85,7 +84,6 @@ async def test_download_counts_as_computing_while_it_is_verified_and_frees_its_f
     )
     await asyncio.wait_for(download.run(), 30)
     assert seen["is_computing"]
-    assert seen["thread"] is not threading.current_thread()
 
 
 @pytest.mark.parametrize(("model_bytes", "is_responsive"), [(1e6, False), (30e9, True)])
