@@ -20,6 +20,8 @@ CHECKPOINTS_VARIABLE = "P2PFL_CHECKPOINTS"
 """The directory in which ``federate`` keeps its state."""
 MIN_FILE_BYTES = 4 * 2**20
 _MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
+_MAP_NORESERVE = 0x4000
+"""Without it, Linux refuses a private mapping that is larger than the memory (mmap(2))."""
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +70,7 @@ def store(chunks: Iterable[bytes | memoryview], size: int) -> Content:
 def writable_copy(content: Content) -> memoryview:
     """Return a copy. That of a file takes memory only where it is changed."""
     if isinstance(content, MappedFile):
-        return memoryview(mmap.mmap(content.descriptor, length=0, access=mmap.ACCESS_COPY))
+        return memoryview(mmap.mmap(content.descriptor, length=0, flags=mmap.MAP_PRIVATE | _MAP_NORESERVE))
     return memoryview(bytearray(content))
 
 

@@ -44,7 +44,7 @@ class ProgramModel:
         # A state dict shares memory with the model, and a later study must not start from trained weights.
         self._initial_weights = _copy_arrays(weights, self.declared)
         _ = self.declared.frozen_digests  # cached while the frozen tensors have their original values
-        self._original_frozen: dict[str, Content] = {}
+        self._original_frozen: Weights = {}
         self._tensor_order = list(weights)
         self._own_ties = find_tied({name: weights[name] for name in self.declared.tensors})
         self._base_ties: Mapping[str, str] = {}
@@ -63,12 +63,12 @@ class ProgramModel:
 
         # Save the frozen tensors that the program is about to overwrite for the first time.
         unsaved = weights.keys() - self._original_frozen.keys()
-        if originals := {name: frozen[name] for name in frozen.keys() & unsaved}:
-            self._original_frozen |= dict.fromkeys(originals, EncodedWeights(originals).copy())
+        for name in frozen.keys() & unsaved:
+            self._original_frozen[name] = _copy_tensor(frozen[name])
 
-        lacking = {id(content): content for name, content in self._original_frozen.items() if name not in weights}
-        for content in lacking.values():
-            weights = decode_weights(content) | weights
+        for name, original in self._original_frozen.items():
+            if name not in weights:
+                weights[name] = _copy_tensor(original)
 
         ordered = {name: weights[name] for name in self._tensor_order if name in weights}
         return ordered | weights  # the tensors that ``initial`` lacks come last
@@ -162,6 +162,12 @@ def _read_ties(model: Content) -> dict[str, str]:
         return {}
     stored = {tensor.name for tensor in read_layout(model)}
     return {name: first_name for name, first_name in description.tied.items() if name not in stored}
+
+
+def _copy_tensor(value: Any) -> Any:
+    if hasattr(value, "detach"):  # a PyTorch tensor
+        return value.detach().clone()
+    return copy.deepcopy(value)
 
 
 def _copy_arrays(weights: Mapping[str, Any], declared: DeclaredTensors) -> Arrays:

@@ -1,6 +1,7 @@
 """A program's large model passes through files on a disk, and gives the same values as a small one."""
 
 import errno
+import mmap
 import os
 import re
 import subprocess
@@ -61,6 +62,17 @@ def test_state_dict_has_the_programs_dtypes_and_is_its_own_copy():
 
     assert list(loaded) == list(weights)
     assert all(loaded[name].dtype == tensor.dtype and loaded[name].equal(tensor) for name, tensor in weights.items())
+
+
+def test_model_may_be_larger_than_the_memory(tmp_path):
+    size = 2 * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    with (tmp_path / "sparse").open("w+b") as file:
+        file.truncate(size)
+        content = MappedFile(file.fileno(), length=0, access=mmap.ACCESS_READ)
+        content.descriptor = file.fileno()
+        copy = mapped_file.writable_copy(content)
+    copy[-1] = 1
+    assert content[-1] == 0
 
 
 def directory_of(content):
