@@ -24,7 +24,8 @@ from appliance.common.errors import OperatorError
 _NET_COUNTERS = Path("/proc/self/net/dev")
 _ISOLATED_ENV = "P2PFL_BENCH_INSIDE"
 _UNSHARE = ("unshare", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
-_KILL_TIMEOUT_S = 10.0
+_KILL_TIMEOUT_S = 120.0
+"""A process ends only once the kernel has freed its unnamed files, which may hold gigabytes."""
 
 
 def is_isolated() -> bool:

@@ -1,6 +1,7 @@
 """Keeps a model in an unnamed file on a disk, whose pages the kernel can reclaim, instead of in a program's memory."""
 
 import contextlib
+import ctypes
 import functools
 import logging
 import mmap
@@ -23,13 +24,21 @@ _MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 _MAP_NORESERVE = 0x4000
 """Without it, Linux refuses a private mapping that is larger than the memory (mmap(2))."""
 
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_void_p
+
 log = logging.getLogger(__name__)
 
 
 class MappedFile(mmap.mmap):
-    """Read-only bytes. Their file is freed with the last reference, or when the process ends."""
+    """Read-only bytes. Their file is freed with the last reference, or when the process ends.
+
+    Attributes:
+        converted: the model's tensors in other dtypes, by those dtypes, so that they are written only once.
+    """
 
     descriptor: int
+    converted: dict[object, "Content"]
 
 
 Content = bytes | MappedFile
@@ -63,15 +72,28 @@ def store(chunks: Iterable[bytes | memoryview], size: int) -> Content:
                 raise error(cause.strerror) from None
         mapped = MappedFile(file.fileno(), length=0, access=mmap.ACCESS_READ)
         mapped.descriptor = os.dup(file.fileno())
+        mapped.converted = {}
     weakref.finalize(mapped, os.close, mapped.descriptor)
     return mapped
 
 
 def writable_copy(content: Content) -> memoryview:
     """Return a copy. That of a file takes memory only where it is changed."""
-    if isinstance(content, MappedFile):
-        return memoryview(mmap.mmap(content.descriptor, length=0, flags=mmap.MAP_PRIVATE | _MAP_NORESERVE))
-    return memoryview(bytearray(content))
+    if not isinstance(content, MappedFile):
+        return memoryview(bytearray(content))
+
+    # ``mmap.mmap`` would keep a descriptor open for each copy, and a program may hold a tensor of each of thousands.
+    size = ctypes.c_size_t(len(content))
+    protection = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = mmap.MAP_PRIVATE | _MAP_NORESERVE
+    address = _libc.mmap(None, size, protection, flags, content.descriptor, ctypes.c_long(0))
+    if address == ctypes.c_void_p(-1).value:
+        raise OperatorError(f"can't map a model of {format_size(len(content))}: {os.strerror(ctypes.get_errno())}")
+
+    pages = (ctypes.c_ubyte * len(content)).from_address(address)
+    unmap = weakref.finalize(pages, _libc.munmap, ctypes.c_void_p(address), size)
+    unmap.atexit = False  # other exit handlers may still read the tensors
+    return memoryview(pages).cast("B")
 
 
 def _find_directory() -> Path | None:

@@ -80,7 +80,7 @@ def decode_weights(
             weights[name] = tensors[name]
     if restores_dtypes:
         dtypes = {name: tensor.dtype for name, tensor in described.items() if name in weights}
-        weights |= _convert(weights, dtypes)
+        weights |= _convert(weights, dtypes, files={} if isinstance(content, bytes) else content.converted)
 
     tied = description.tied if description and description.tied else {}
     for name, first_name in tied.items():
@@ -89,8 +89,8 @@ def decode_weights(
     return weights
 
 
-def _convert(weights: Weights, dtypes: Mapping[str, str]) -> Weights:
-    """Return those float32 tensors that have another dtype, converted. Large ones share one file."""
+def _convert(weights: Weights, dtypes: Mapping[str, str], files: dict[object, Content]) -> Weights:
+    """Return those float32 tensors that have another dtype, converted. Large ones share one of ``files``."""
     converted = {}
     empty = {}
     for name, dtype in dtypes.items():
@@ -107,7 +107,11 @@ def _convert(weights: Weights, dtypes: Mapping[str, str]) -> Weights:
 
     names = sorted(empty, key=lambda name: empty[name].itemsize, reverse=True)  # this order aligns every tensor
     sizes = {name: math.prod(weights[name].shape) * empty[name].itemsize for name in names}
-    unread = writable_copy(store(chunks(), sum(sizes.values())))
+    key = tuple((name, dtypes[name]) for name in names)
+    if key not in files:
+        files[key] = store(chunks(), sum(sizes.values()))
+
+    unread = writable_copy(files[key])
     for name, size in sizes.items():
         values = np.frombuffer(unread[:size], np.uint8)
         unread = unread[size:]

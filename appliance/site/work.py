@@ -84,6 +84,7 @@ class Work:
         """``order`` is the work order as decoded from the node's JSON."""
         self._site = site
         self._model = model or ProgramModel()
+        self._base: Content = b""
         self.order = order
 
         self.kind: str = order["kind"]
@@ -111,7 +112,9 @@ class Work:
     def _read_base(self) -> Content:
         if self.base is None:
             raise OperatorError("a new study has no model yet: pass the untrained weights as site.work(initial=...)")
-        return self._site.download(self.base)
+        if not self._base:
+            self._base = self._site.download(self.base)
+        return self._base
 
     def progress(self, share: float, problem: str = "") -> Ending:
         """Report the fraction done, 0 to 1. Return whether training must pause or stop.

@@ -267,9 +267,6 @@ class _LoopWork(Work):
         self._was_told_to_end = False
         self.latest_progress = 0.0, ""
 
-    def _read_base(self) -> Content:
-        return self._base or super()._read_base()
-
     def progress(self, share: float, problem: str = "") -> Ending:
         ending = super().progress(share, problem)
         self.latest_progress = float(share), problem

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.optim import Optimizer
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
@@ -45,6 +46,13 @@ class KeptObjects:
     def encode(self) -> list[bytes | memoryview]:
         """Return the parts of the objects' states, followed by that of the global generators."""
         return encode_state([*self._states(), _random_state()])
+
+    def decode(self, content: memoryview) -> Any:
+        """Return the states for ``load``. Optimizers first release those that it replaces, which are large."""
+        for each in self._objects:
+            if isinstance(each, Optimizer) and type(each).load_state_dict is Optimizer.load_state_dict:
+                each.state.clear()
+        return decode_state(content)
 
     def load(self, states: list[Any]) -> None:
         """Reverse ``encode``, given the decoded states."""
@@ -115,7 +123,7 @@ class KeptStateStore:
 
     def restore(self, round_: int) -> None:
         path = self._path(round_)
-        states = read_checksummed(path, _MAGIC, decode_state, is_large=True)
+        states = read_checksummed(path, _MAGIC, self._objects.decode, is_large=True)
         if states is None:
             raise OperatorError(f"{path} was removed")
         if isinstance(states, Absent):

@@ -1,6 +1,7 @@
 """A program's large model passes through files on a disk, and gives the same values as a small one."""
 
 import errno
+import gc
 import mmap
 import os
 import re
@@ -73,6 +74,21 @@ def test_model_may_be_larger_than_the_memory(tmp_path):
         copy = mapped_file.writable_copy(content)
     copy[-1] = 1
     assert content[-1] == 0
+
+
+@pytest.mark.parametrize("restores_dtypes", [False, True])
+def test_tensors_of_many_loads_hold_no_further_files(restores_dtypes):
+    program = ProgramModel({"w": torch.ones(LARGE, dtype=torch.bfloat16)})
+    base = program.initial_model(b"")
+    held = [program.weights(base, restores_dtypes=restores_dtypes)["w"]]
+    descriptors = len(os.listdir("/proc/self/fd"))
+
+    held += [program.weights(base, restores_dtypes=restores_dtypes)["w"] for _ in range(50)]
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
+
+    del base, program
+    gc.collect()
+    assert all(tensor[-1] == 1 for tensor in held)
 
 
 def directory_of(content):
