@@ -58,15 +58,7 @@ def decode_weights(
         declared: this program's tensors. Their order and dtypes take precedence over the model's description.
         restores_dtypes: whether to convert the tensors from float32 to their dtypes.
     """
-    tensors: Weights
-    torch = sys.modules.get("torch")
-    if isinstance(content, bytes):  # a program's own bytes may have any dtype
-        tensors = _load_torch(content) if torch else safetensors.numpy.load(content)
-    else:
-        tensors = parse(writable_copy(content), read_layout(content))
-        if torch:
-            tensors = {name: torch.from_numpy(array) for name, array in tensors.items()}
-
+    tensors = _load_tensors(content)
     described = dict(declared)
     if description := read_description(content):
         for tensor in description.tensors:
@@ -87,6 +79,19 @@ def decode_weights(
         if first_name in weights and (name in declared or not declared):
             weights.setdefault(name, weights[first_name])
     return weights
+
+
+def _load_tensors(content: Content) -> Weights:
+    torch = sys.modules.get("torch")
+    if isinstance(content, bytes):  # a program's own bytes may have any dtype
+        return _load_torch(content) if torch else safetensors.numpy.load(content)
+
+    tensors: Weights = {}
+    for name, mapped in parse(writable_copy(content), read_layout(content)).items():
+        # A program that keeps a small tensor must not keep the whole file.
+        array = mapped.copy() if mapped.size < _MIN_STORED_VALUES else mapped
+        tensors[name] = torch.from_numpy(array) if torch else array
+    return tensors
 
 
 def _convert(weights: Weights, dtypes: Mapping[str, str], files: dict[object, Content]) -> Weights:

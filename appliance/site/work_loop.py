@@ -302,12 +302,19 @@ class _LoopWork(Work):
             if self._was_told_to_end or self.kind == INITIAL_MODEL:
                 log.warning("%s: %s, so the result is dropped", _format_order(self.order), cause)
             else:
-                if isinstance(result.weights, EncodedWeights):  # the program will change its tensors
-                    result = dataclasses.replace(result, weights=result.weights.copy())
-                self._loop.unsent = self.order, result
+                self._keep(result)
                 text = "%s: %s, so the result is dropped, unless the node requests the same work again"
                 log.warning(text, _format_order(self.order), cause)
             return False
+
+    def _keep(self, result: Result) -> None:
+        if isinstance(result.weights, EncodedWeights):  # the program will change its tensors
+            try:
+                result = dataclasses.replace(result, weights=result.weights.copy())
+            except OperatorError as error:
+                self._warn(f"a repeated round must be trained again: {error}")
+                return
+        self._loop.unsent = self.order, result
 
     def _warn(self, text: str) -> None:
         self._loop.warn_once(self.study["name"], text)
