@@ -12,7 +12,7 @@ from appliance.cluster.mesh.blobs import AwaitsPeer, BlobReader, Blobs, Transfer
 from appliance.cluster.mesh.meter import Transfer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
-from appliance.common.zero_copy import CHUNK_BYTES, Buffer, BufferChain, BufferSlice
+from appliance.common.zero_copy import CHUNK_BYTES, Buffer, BufferChain, BufferSlice, hash_buffer
 from appliance.federation.secagg.masked_vector import MaskedInput
 from appliance.federation.secagg.shard_statements import ShardSigner
 from appliance.federation.secagg.shards import VectorShape
@@ -225,6 +225,14 @@ class ShardedSum:
         if is_leader and statement.digest != f"sha256:{hasher.hexdigest()}":
             raise TransferError(owner, "sent a shard that does not match its signed digest")
         self.statements[owner] = statement
+
+    def find_false_owners(self, total: Buffer) -> list[NodeName]:
+        """Return the owners whose shards in the gathered sum don't match their signed digests. It blocks."""
+        owners = []
+        for owner, shard in self._shards.result().items():
+            if hash_buffer(BufferSlice(total, shard.start, shard.stop)) != self.statements[owner].digest:
+                owners.append(owner)
+        return owners
 
     def _verify(self, owner: NodeName, content: bytes) -> ShardDigest:
         """Decode the statement at the start of a shard. Raises TransferError unless ``owner`` has signed it."""

@@ -143,6 +143,7 @@ async def test_owner_that_sends_one_node_another_shard_is_named_if_it_signs_both
             named = [each.what for each in cluster[name].status().problems if each.kind == "fault-equivocation"]
             assert [faulty in text for text in named] == [True] * is_signed
         assert (faulty in owners(cluster)) is not is_signed
+        assert bool(cluster.find_logs(f"{faulty} sent a shard")) is not is_signed
 
 
 @on_virtual_time
