@@ -1,6 +1,8 @@
 """Applies the checks that each node runs on its own data to the sites of a simulation."""
 
+import functools
 import itertools
+import operator
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -10,7 +12,13 @@ from appliance.aggregation.wide_ring import Words
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.node.status.data_checks import class_totals, find_inverted_auroc, has_two_classes, low_recall_classes
+from appliance.node.status.data_checks import (
+    class_totals,
+    find_inverted_auroc,
+    has_two_classes,
+    is_inverted_elsewhere,
+    low_recall_classes,
+)
 from appliance.node.status.data_warnings import column_warnings
 from appliance.protocol.study import Study
 
@@ -44,10 +52,11 @@ class SiteChecks(SiteBehavior):
     def label_warnings(self) -> list[str]:
         """Return the sites whose labels seem swapped in two consecutive rounds."""
         rounds = []
-        for number, sites in enumerate(self.counts.values()):
+        for sites in self.counts.values():
             if all(map(has_two_classes, sites.values())):
-                inverted = {(site, 0) for site, own in sites.items() if find_inverted_auroc(own) is not None}
-                rounds.append(inverted if number else set())  # the first model is untrained
+                pooled = functools.reduce(operator.add, sites.values())
+                inverted = [site for site, own in sites.items() if find_inverted_auroc(own) is not None]
+                rounds.append({(site, 0) for site in inverted if not is_inverted_elsewhere(sites[site], pooled)})
                 continue
             total = sum(map(class_totals, sites.values()))
             rounds.append({(site, label) for site, own in sites.items() for label in low_recall_classes(own, total)})

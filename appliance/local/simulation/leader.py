@@ -1,6 +1,7 @@
 """Runs the rounds of one simulated study: gives out the work orders, aggregates the results, and commits them."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
@@ -20,7 +21,7 @@ from appliance.local.simulation.sealed_round import SealedRound
 from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.local.simulation.site import SiteTrainer, Submission
 from appliance.local.simulation.site_group import SiteGroup
-from appliance.node.status.data_checks import find_inverted_auroc, has_two_classes
+from appliance.node.status.data_checks import find_inverted_auroc, has_two_classes, is_inverted_elsewhere
 from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.work_orders import WorkOrder
@@ -53,6 +54,7 @@ class SimulatedLeader:
         base = log.head
         orders = {name: log.work_order(name, plan.kind, plan.base) for name in self._sites}
         total = Counts.empty_for(plan.initial)
+        evaluated: dict[NodeName, Submission] = {}
 
         def execute_at(name: NodeName) -> Submission:
             return self._sites[name].execute(orders[name], base)
@@ -64,7 +66,7 @@ class SimulatedLeader:
                 self._record_submission(name, order, submission)
                 if plan.kind != STATISTICS_ROUND:
                     total += local_counts(order, submission.result)
-                    self._check_labels(name, order, submission)
+                    evaluated[name] = replace(submission, weights=b"")
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
@@ -76,14 +78,19 @@ class SimulatedLeader:
         else:
             rollback_reason = self._commit_sealed_round(results())
         self._record_round(round_, rollback_reason)
+        for name, submission in evaluated.items():
+            self._check_labels(name, orders[name], submission, total)
         return total
 
-    def _check_labels(self, site: NodeName, order: WorkOrder, submission: Submission) -> None:
+    def _check_labels(self, site: NodeName, order: WorkOrder, submission: Submission, total: Counts) -> None:
         """Apply a node's check of two classes."""
         counts = Counts.empty_for(order).decode_like(submission.result.counts)
-        if not has_two_classes(counts) or not self.log.state.trained_rounds:
+        if not has_two_classes(counts):
             return
         auroc = find_inverted_auroc(counts, submission.rows_per_person)
+        if is_inverted_elsewhere(local_counts(order, submission.result), total):
+            auroc = None
+
         if auroc is not None and self._last_aurocs.get(site) is not None:
             self.events.inverted[site] = auroc
         else:

@@ -46,6 +46,15 @@ def find_inverted_auroc(own: Counts, rows_per_person: int = 0) -> float | None:
     return auroc if auroc < 0.5 - _Z * error else None
 
 
+def is_inverted_elsewhere(own: Counts, total: Counts) -> bool:
+    """Return whether the model ranks the other sites' rows the wrong way too, as it may in its first rounds."""
+    positives, negatives = np.maximum(total.histograms[0] - own.histograms[0], 0)
+    if not positives.any() or not negatives.any():
+        return False
+    auroc, _ = curve_areas(positives, negatives)
+    return auroc < 0.5
+
+
 def low_recall_classes(own: Counts, total: ClassTotals) -> frozenset[int]:
     """Return the classes that the model recognizes at the other sites, but not here. ``total`` includes ``own``."""
     own_totals = class_totals(own)

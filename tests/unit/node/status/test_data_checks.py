@@ -13,6 +13,7 @@ from appliance.aggregation.counts import Counts
 from appliance.node.status.data_checks import (
     class_totals,
     find_inverted_auroc,
+    is_inverted_elsewhere,
     low_recall_classes,
 )
 
@@ -129,6 +130,13 @@ def test_swapped_codes_are_found_at_any_prevalence(prevalence):
     rng = np.random.default_rng(0)
     assert find_inverted_auroc(scored(rng, prevalence, 600, effect=-1)) < 0.35
     assert find_inverted_auroc(scored(rng, prevalence, 600, effect=1)) is None
+
+
+@pytest.mark.parametrize(("effect", "is_inverted"), [(-1, True), (1, False)])
+def test_other_sites_tell_an_inverted_model_from_swapped_codes_that_dominate_the_events(effect, is_inverted):
+    rng = np.random.default_rng(0)
+    own = scored(rng, 0.95, 600, effect=-1)
+    assert is_inverted_elsewhere(own, own + scored(rng, 0.05, 1200, effect)) == is_inverted
 
 
 def test_repeated_rows_are_no_further_evidence_of_swapped_codes():
