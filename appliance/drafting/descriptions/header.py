@@ -18,6 +18,7 @@ from appliance.tables.text_bytes import strip
 from appliance.tables.value_matching import is_missing, normalize_value
 
 _EMAIL = re.compile(r"\S+@\S+\.\w+")
+_DIGIT = re.compile(r"\d")
 _LETTER = re.compile(r"[^\W\d_]")
 
 
@@ -57,13 +58,18 @@ def _find_doubt(table: Table) -> str:
 
 def _count_words_above_numbers(record: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
     """Count the columns in which a record has a word, and the rows below it have only numbers or dates."""
+    has_numbers = any(map(is_number_or_date, record))
     count = 0
-    for column in zip(record, *rows, strict=True):
+    for index, column in enumerate(zip(record, *rows, strict=True)):
         name = column[0]
         if not _LETTER.search(name) or is_number_or_date(name) or is_missing(normalize_value(name)):
             continue
+        if has_numbers and _DIGIT.search(name):  # in a row of data, this is a code such as V58.1
+            continue
+        if index == 0 and rows and not column[1]:  # a title, above the empty name of the row numbers
+            continue
+
         values = [cell for cell in column[1:] if not is_missing(normalize_value(cell))]
-        # A title has the header's empty first cell below it, if the table has row numbers.
-        if values and column[1] and all(map(is_number_or_date, values)):
+        if values and all(map(is_number_or_date, values)):
             count += 1
     return count

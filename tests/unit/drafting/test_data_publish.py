@@ -205,6 +205,16 @@ def test_title_above_a_narrow_table_is_refused(site, lines, row):
     site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
+def test_code_above_numbers_does_not_make_a_row_the_header(site):
+    site.data.path.write_text("Jane Doe,30,V58.1\n" + "".join(f"Name {row},{row},428\n" for row in range(40)))
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+
+
+def test_word_above_numbers_proves_a_header_although_the_first_row_lacks_one(site):
+    site.write(smoker=["smoker", "non-smoker"] * 20, age=["", *range(39)])
+    assert site.publish()["smoker"].values
+
+
 def test_row_of_words_in_place_of_the_header_is_rejected(site):
     site.data.path.write_text("".join(f"P{row},Name {row},Street {row},Male\n" for row in range(30)))
     site.assert_rejected("visits", "--yes", naming="--has-header")
