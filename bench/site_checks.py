@@ -14,9 +14,9 @@ from appliance.federation.studies.round_plan import RoundPlan
 from appliance.local.simulation.secure_sum import SiteBehavior
 from appliance.node.status.data_checks import (
     class_totals,
+    fails_elsewhere,
     find_inverted_auroc,
     has_two_classes,
-    is_inverted_elsewhere,
     low_recall_classes,
 )
 from appliance.node.status.data_warnings import column_warnings
@@ -56,7 +56,7 @@ class SiteChecks(SiteBehavior):
             if all(map(has_two_classes, sites.values())):
                 pooled = functools.reduce(operator.add, sites.values())
                 inverted = [site for site, own in sites.items() if find_inverted_auroc(own) is not None]
-                rounds.append({(site, 0) for site in inverted if not is_inverted_elsewhere(sites[site], pooled)})
+                rounds.append({(site, 0) for site in inverted if not fails_elsewhere(sites[site], pooled)})
                 continue
             total = sum(map(class_totals, sites.values()))
             rounds.append({(site, label) for site, own in sites.items() for label in low_recall_classes(own, total)})

@@ -1,7 +1,6 @@
 """Runs the rounds of one simulated study: gives out the work orders, aggregates the results, and commits them."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 
 from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
@@ -21,7 +20,7 @@ from appliance.local.simulation.sealed_round import SealedRound
 from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.local.simulation.site import SiteTrainer, Submission
 from appliance.local.simulation.site_group import SiteGroup
-from appliance.node.status.data_checks import find_inverted_auroc, has_two_classes, is_inverted_elsewhere
+from appliance.node.status.data_checks import fails_elsewhere, find_inverted_auroc, has_two_classes
 from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.work_orders import WorkOrder
@@ -54,7 +53,7 @@ class SimulatedLeader:
         base = log.head
         orders = {name: log.work_order(name, plan.kind, plan.base) for name in self._sites}
         total = Counts.empty_for(plan.initial)
-        evaluated: dict[NodeName, Submission] = {}
+        evaluated: dict[NodeName, Counts] = {}
 
         def execute_at(name: NodeName) -> Submission:
             return self._sites[name].execute(orders[name], base)
@@ -65,8 +64,8 @@ class SimulatedLeader:
             for (name, order), submission in zip(orders.items(), submissions, strict=True):
                 self._record_submission(name, order, submission)
                 if plan.kind != STATISTICS_ROUND:
-                    total += local_counts(order, submission.result)
-                    evaluated[name] = replace(submission, weights=b"")
+                    evaluated[name] = local_counts(order, submission.result)
+                    total += evaluated[name]
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
@@ -78,19 +77,15 @@ class SimulatedLeader:
         else:
             rollback_reason = self._commit_sealed_round(results())
         self._record_round(round_, rollback_reason)
-        for name, submission in evaluated.items():
-            self._check_labels(name, orders[name], submission, total)
+        for name, counts in evaluated.items():
+            self._check_labels(name, counts, total)
         return total
 
-    def _check_labels(self, site: NodeName, order: WorkOrder, submission: Submission, total: Counts) -> None:
+    def _check_labels(self, site: NodeName, counts: Counts, total: Counts) -> None:
         """Apply a node's check of two classes."""
-        counts = Counts.empty_for(order).decode_like(submission.result.counts)
         if not has_two_classes(counts):
             return
-        auroc = find_inverted_auroc(counts, submission.rows_per_person)
-        if is_inverted_elsewhere(local_counts(order, submission.result), total):
-            auroc = None
-
+        auroc = None if fails_elsewhere(counts, total) else find_inverted_auroc(counts)
         if auroc is not None and self._last_aurocs.get(site) is not None:
             self.events.inverted[site] = auroc
         else:

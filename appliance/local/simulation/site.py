@@ -54,7 +54,6 @@ class Submission:
     removed_samples: int = 0
     row_notes: list[str] = field(default_factory=list)
     value_counts: ValueCounts = field(default_factory=dict)
-    rows_per_person: int = 0
 
 
 class SiteTrainer(Protocol):

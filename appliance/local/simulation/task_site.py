@@ -82,7 +82,6 @@ class TaskSite:
             removed_samples=self.history.removed_samples,
             row_notes=self.history.describe_rows(trainer.task),
             value_counts=trainer.value_counts(),
-            rows_per_person=trainer.evaluation.rows_per_person,
         )
 
     def _evaluate_small_set(self, model: bytes) -> bytes:

@@ -29,30 +29,29 @@ def has_two_classes(own: Counts) -> bool:
     return own.classes == 2 and not own.is_multi_label
 
 
-def find_inverted_auroc(own: Counts, rows_per_person: int = 0) -> float | None:
-    """Return the AUROC of two classes if it is significantly below 0.5, by the test of Mann and Whitney (1947).
-
-    The rows of one person may all be alike, which multiplies the variance by up to ``rows_per_person``.
-    """
+def find_inverted_auroc(own: Counts) -> float | None:
+    """Return the AUROC of two classes if it is significantly below 0.5."""
     positives, negatives = own.histograms[0]
-    events = int(positives.sum())
-    non_events = int(negatives.sum())
-    if not events or not non_events:
+    if not positives.any() or not negatives.any():
         return None
-
     auroc, _ = curve_areas(positives, negatives)
-    variance = (events + non_events + 1) / (12 * events * non_events)
-    error = math.sqrt(variance * max(1, rows_per_person))
-    return auroc if auroc < 0.5 - _Z * error else None
+    return auroc if auroc < 0.5 - _margin(positives, negatives) else None
 
 
-def is_inverted_elsewhere(own: Counts, total: Counts) -> bool:
-    """Return whether the model ranks the other sites' rows the wrong way too, as it may in its first rounds."""
+def fails_elsewhere(own: Counts, total: Counts) -> bool:
+    """Return whether the model is no better than chance at the other sites either, as in its first rounds."""
     positives, negatives = np.maximum(total.histograms[0] - own.histograms[0], 0)
     if not positives.any() or not negatives.any():
         return False
     auroc, _ = curve_areas(positives, negatives)
-    return auroc < 0.5
+    return auroc < 0.5 + _margin(positives, negatives)
+
+
+def _margin(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> float:
+    """Return how far an AUROC must be from 0.5, by the test of Mann and Whitney (1947)."""
+    events = int(positives.sum())
+    non_events = int(negatives.sum())
+    return _Z * math.sqrt((events + non_events + 1) / (12 * events * non_events))
 
 
 def low_recall_classes(own: Counts, total: ClassTotals) -> frozenset[int]:

@@ -12,8 +12,8 @@ from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.node.status.data_checks import (
     class_totals,
+    fails_elsewhere,
     find_inverted_auroc,
-    is_inverted_elsewhere,
     low_recall_classes,
 )
 
@@ -132,19 +132,11 @@ def test_swapped_codes_are_found_at_any_prevalence(prevalence):
     assert find_inverted_auroc(scored(rng, prevalence, 600, effect=1)) is None
 
 
-@pytest.mark.parametrize(("effect", "is_inverted"), [(-1, True), (1, False)])
-def test_other_sites_tell_an_inverted_model_from_swapped_codes_that_dominate_the_events(effect, is_inverted):
+@pytest.mark.parametrize(("effect", "fails"), [(-1, True), (0, True), (1, False)])
+def test_other_sites_tell_a_useless_model_from_swapped_codes_that_dominate_the_events(effect, fails):
     rng = np.random.default_rng(0)
     own = scored(rng, 0.95, 600, effect=-1)
-    assert is_inverted_elsewhere(own, own + scored(rng, 0.05, 1200, effect)) == is_inverted
-
-
-def test_repeated_rows_are_no_further_evidence_of_swapped_codes():
-    once = scored(np.random.default_rng(1), 0.5, 200, effect=-0.3)
-    repeated = sum([once] * 23, start=once)
-    assert find_inverted_auroc(once) is None
-    assert find_inverted_auroc(repeated) is not None
-    assert find_inverted_auroc(repeated, rows_per_person=24) is None
+    assert fails_elsewhere(own, own + scored(rng, 0.05, 1200, effect)) == fails
 
 
 @pytest.mark.parametrize("rows", [0, 1, 10, 50, 1000])
