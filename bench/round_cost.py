@@ -33,7 +33,7 @@ from bench.synthetic_cluster import SyntheticCluster, observe_rounds, temporary_
 
 SMALL_ROUNDS = 40
 """The minimum number of measured rounds below 1 MB."""
-SIZES_MB = (100, 1000, 2500)
+SIZES_MB = (100, 200, 1000, 2000, 3000, 4400)
 """The default of --sizes. The last is above 4 GiB."""
 FIRST_COPIES = 36
 """The disk space assumed for the first of --sizes, in models."""
