@@ -72,7 +72,10 @@ def decode_weights(
             weights[name] = tensors[name]
     if restores_dtypes:
         dtypes = {name: tensor.dtype for name, tensor in described.items() if name in weights}
-        weights |= _convert(weights, dtypes, files={} if isinstance(content, bytes) else content.converted)
+        files: dict[object, Content] = {}
+        if not isinstance(content, bytes):
+            files = content.converted
+        weights |= _convert(weights, dtypes, files)
 
     tied = description.tied if description and description.tied else {}
     for name, first_name in tied.items():

@@ -136,7 +136,8 @@ def compose_file(tensors: Mapping[str, StoredTensor], metadata: Mapping[str, str
         begin = end
 
     header = msgspec.json.encode(entries)
-    header += b" " * (-len(header) % 8)
+    padding = -len(header) % 8  # aligns the tensors
+    header += b" " * padding
     length = len(header).to_bytes(_LENGTH_BYTES, "little")
     contents = [tensors[name].content for name in names]
     return BufferChain(length + header, *contents)

@@ -49,7 +49,7 @@ def peak_memory(node):
 
 def test_study_survives_its_leader_and_its_export_loads_in_transformers(tmp_path):
     import torch  # noqa: PLC0415 - only this test needs them
-    from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415
+    from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415 - as above
 
     declare_operators()
     pretrained = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", dtype=torch.bfloat16)

@@ -21,7 +21,7 @@ from appliance.site.mapped_file import MappedFile, store
 from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
 
-MEMORY = "/dev/shm"  # noqa: S108
+MEMORY = "/dev/shm"  # noqa: S108 - a file system in memory, which must not be chosen
 LARGE = mapped_file.MIN_FILE_BYTES
 
 
