@@ -3,7 +3,7 @@
     python -m bench.label_skew [CASE ...] [--data DIR]
 
 DIR has a directory of images for each site, and one named test. The results page describes those that it reports on.
-A case is named like frozen-federated or tuned-pooled.
+A case is named like frozen-federated or tuned-pooled. In frozen-classes and tuned-classes, each site has one class.
 The studies run in the product's simulation, on one core. Each seed has its own validation split.
 """
 
@@ -33,7 +33,7 @@ from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from bench import isolation
 
-CASES = ["frozen-federated", "frozen-pooled", "tuned-federated", "tuned-pooled"]
+CASES = [f"{layers}-{sites}" for layers in ("frozen", "tuned") for sites in ("federated", "classes", "pooled")]
 FEATURES = {}
 """The frozen backbone's output, by the digest of its input."""
 
@@ -60,6 +60,7 @@ def build_caching_network(options, weights):
 
 
 def draft_study(case, sites, weights, work):
+    # A single site gets ordinary training, which is the baseline.
     target = Target("images", members=len(sites))
     choices = ImageChoices(weights=weights, size=64, freeze=case.startswith("frozen"))
     draft = draft_from_images("skew", sites, choices, weights.parent, target)
@@ -72,11 +73,12 @@ def draft_study(case, sites, weights, work):
 def measure(case, seed, data, weights, max_rounds, work):
     """Run a study, and return the test accuracy of its best model in percent."""
     directories = sorted(path for path in data.iterdir() if path.is_dir() and path.name != "test")
-    if "pooled" in case:
+    if "federated" not in case:
         for site in directories:
             for images in site.iterdir():
-                shutil.copytree(images, work / "pooled" / images.name / site.name)
-        directories = [work / "pooled"]
+                new_site = "pooled" if "pooled" in case else images.name
+                shutil.copytree(images, work / "sites" / new_site / images.name / site.name)
+        directories = sorted((work / "sites").iterdir())
 
     sites = [Data("images", directory, seed=seed) for directory in directories]
     study = draft_study(case, sites, weights, work)
@@ -84,7 +86,8 @@ def measure(case, seed, data, weights, max_rounds, work):
     study.task.options["copies"] = "together"  # the same split in all cases
 
     simulation = Simulation(study, sites, work, weights.parent)
-    for number, metrics in enumerate(simulation.run(max_rounds or study.rounds.last, study.aggregation)):
+    rounds = min(max_rounds or study.rounds.last, study.rounds.last)
+    for number, metrics in enumerate(simulation.run(rounds, study.aggregation)):
         print(f"  round {number}: loss {metrics.loss:.3f}, accuracy {metrics.accuracy:.3f}", file=sys.stderr)
 
     predictions = work / "predictions.csv"

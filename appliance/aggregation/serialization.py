@@ -175,10 +175,19 @@ def read_metadata(content: Buffer) -> dict[str, str]:
 
 def with_metadata(content: Buffer, metadata: Metadata) -> Iterator[bytes | memoryview]:
     """Yield a model in chunks, with its metadata replaced. Raises like ``read_layout``."""
+    return with_tensors(content, {}, metadata)
+
+
+def with_tensors(content: Buffer, arrays: Mapping[str, Array], metadata: Metadata) -> Iterator[bytes | memoryview]:
+    """Like ``with_metadata``, and replace some tensors by arrays of the same shapes."""
     layout = read_layout(content)
     yield encode_header(layout, metadata)
-    for tensor in tensor_buffers(content, layout).values():
-        yield from read_chunks(tensor)
+    buffers = tensor_buffers(content, layout)
+    for tensor in layout:
+        if tensor.name in arrays:
+            yield _tensor_bytes(arrays[tensor.name], tensor)
+        else:
+            yield from read_chunks(buffers[tensor.name])
 
 
 def element_count(tensor: TensorLayout) -> int:

@@ -4,7 +4,7 @@ import contextlib
 import hashlib
 import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,26 +14,37 @@ from safetensors import SafetensorError, safe_open
 from appliance.aggregation.model_description import DESCRIPTION_KEY
 from appliance.aggregation.model_schema import SCHEMA_KEY
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import render_plugin
 from appliance.drafting.label import class_order_warnings, order_classes
-from appliance.drafting.study_text import Target, pair, render
+from appliance.drafting.study_text import Target, pair, render, render_computed_layer
 from appliance.jobs.job import Caller, Inputs
-from appliance.protocol.settings import IMAGE_TASK, Data, Training
+from appliance.protocol.settings import IMAGE_TASK, MIN_UPDATES, Data, Training
+from appliance.protocol.versioning import LDA_LAYER_VERSION
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import WarningLine
-from appliance.task_types.image_options import DEFAULT_ARCHITECTURE, NOT_SAFETENSORS, BatchNormMode, has_batch_norm
+from appliance.task_types.image_options import (
+    DEFAULT_ARCHITECTURE,
+    NOT_SAFETENSORS,
+    BatchNormMode,
+    has_batch_norm,
+    has_linear_last_layer,
+)
 from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import SURVEY_TIMEOUT_S, survey_images
 from appliance.trainer.images.directory import class_indices, format_examples
 from appliance.trainer.images.label_query import LabelQuery
-from appliance.trainer.images.layout import describe_few_groups, describe_patients, find_patient_pattern
+from appliance.trainer.images.layout import describe_few_groups, describe_patients, find_group, find_patient_pattern
 from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
 
 _MIN_IMAGES_PER_ROUND = 800
 """About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
 _MAX_EPOCHS = 10
+_HELD_OUT = 0.2
+_MIN_ADMITTED_FRACTION = 0.75
+"""If the minimum counts admit fewer of the images to a computed last layer, the layer is trained instead."""
 _FLAWLESS = re.compile(r"(?i)(good|ok|okay|pass(ed)?|intact|clean|un(infect|damag|crack|affect)ed)([ _-].*)?")
 """Names of the negative class in inspection and microscopy. In a table, a good outcome may be the event."""
 _UNCERTAIN_WARNING = (
@@ -88,6 +99,7 @@ class _Images:
     Attributes:
         classes: the class names, in the study's order.
         max_site_images: the largest number of images that a site has in one directory; at least 1.
+        admitted_fraction: about how many of the images are in a class that their site may sum.
         report: the report's lines about each directory.
         group: the user's choice, or else what names the patients in all tables of labels, or None.
     """
@@ -95,6 +107,7 @@ class _Images:
     paths: list[Path]
     classes: list[str]
     max_site_images: int
+    admitted_fraction: float
     report: list[tuple[str, str]]
     warnings: list[str]
     group: str | None
@@ -125,18 +138,29 @@ def draft_from_images(
 
     batch_norm = _choose_batch_norm(choices, target)
     options = _render_options(choices, images, survey.bit_depth, target)
+    computes_layer = False
     if choices.has_code:
         file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
     else:
         task = pair("name", IMAGE_TASK)
-        options += _render_model(choices, batch_norm, code_dir)
+        obstacle = _find_lda_obstacle(choices, images, sites, target)
+        computes_layer = choices.weights is not None and not obstacle
+        options += _render_model(choices, batch_norm, code_dir, computes_layer=computes_layer)
         if choices.weights and _is_export(choices.weights):
             warnings.append(_EXPORT_WARNING)
         report.append(("model", _describe_model(choices)))
+        if computes_layer:
+            report.append(("last layer", "computed from sums, which disclose more than training; see study show"))
+        elif choices.weights:
+            report.append(("last layer", f"trained, because {obstacle}"))
 
     training = _choose_training(choices, batch_norm, images.max_site_images)
-    text = render(name, task + options, training, watch="loss", target=target, is_binary=len(images.classes) == 2)
+    is_binary = len(images.classes) == 2
+    if computes_layer and choices.freeze:
+        text = render_computed_layer(name, task + options, training, target, is_binary=is_binary)
+    else:
+        text = render(name, task + options, training, watch="loss", target=target, is_binary=is_binary)
     copied = {} if choices.classes else {"classes": images.classes}
     return Draft(text=text, report=report, warnings=warnings, copied=copied)
 
@@ -217,6 +241,8 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     classes = [*choices.classes]
     total_counts = Counter[str]()
     max_site_images = 1
+    listed_images = 0
+    admitted_images = 0
     for data, listing in listings:
         root = listing.root
         counts = Counter(image.class_name for image in listing.images)
@@ -235,6 +261,9 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
         warnings += _listing_warnings(listing, group)
         max_site_images = max(max_site_images, len(listing.images) // data.shards)
         paths += [root / image.file for image in listing.images]
+        if root != data.held_out:
+            listed_images += len(listing.images)
+            admitted_images += _count_admitted(data, listing, group)
 
     if not classes:
         raise OperatorError("no image has a label; choose another column with --label")
@@ -248,8 +277,43 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     if group:
         report.append(("patients", format_examples([group])))
     return _Images(
-        paths=paths, classes=classes, max_site_images=max_site_images, report=report, warnings=warnings, group=group
+        paths=paths,
+        classes=classes,
+        max_site_images=max_site_images,
+        admitted_fraction=admitted_images / max(1, listed_images),
+        report=report,
+        warnings=warnings,
+        group=group,
     )
+
+
+def _count_admitted(data: Data, listing: Listing, group: str | None) -> int:
+    """Estimate how many of a directory's images are in classes with enough training persons for a sum."""
+    persons = defaultdict[str, set[str]](set)
+    for image in listing.images:
+        person = image.person or image.group
+        if group and not listing.group_column:
+            with contextlib.suppress(OperatorError, re.error):  # the dry run reports these
+                person = find_group(listing.root, image.file, group)
+        persons[image.class_name].add(person or image.file)
+
+    training_fraction = (1 if data.held_out else 1 - _HELD_OUT) / data.shards
+    return sum(len(persons[image.class_name]) * training_fraction >= MIN_ROWS for image in listing.images)
+
+
+def _find_lda_obstacle(choices: ImageChoices, images: _Images, sites: Sequence[Data], target: Target) -> str:
+    """Return why a study can't compute its last layer from sums; otherwise an empty string."""
+    if target.protocol < LDA_LAYER_VERSION:
+        return f"computing it needs protocol {LDA_LAYER_VERSION}"
+    if target.members < MIN_UPDATES:
+        return "computing it needs secure aggregation"
+    if any(data.epsilon for data in sites):
+        return "the dataset has a privacy budget"
+    if not has_linear_last_layer(choices.architecture or DEFAULT_ARCHITECTURE):
+        return "it is not a linear layer with a bias"
+    if images.admitted_fraction < _MIN_ADMITTED_FRACTION:
+        return f"many classes have fewer than {MIN_ROWS} training images or persons at a site"
+    return ""
 
 
 def _choose_batch_norm(choices: ImageChoices, target: Target) -> BatchNormMode | None:
@@ -305,20 +369,24 @@ def _render_options(choices: ImageChoices, images: _Images, bit_depth: int, targ
     text += pair("classes", [*images.classes], "subdirectories or labels are matched by name")
     text += pair("size", choices.size or default_size, "each image is resized to a square")
     text += pair("bit_depth", bit_depth, 'in use in 16-bit images, or "min-max"')
-    text += pair("held_out", 0.2, "the fraction of images for validation")
+    text += pair("held_out", _HELD_OUT, "the fraction of images for validation")
     text += pair("group", images.group or "patient[0-9]+", group_note, is_active=images.group is not None)
     if target.has_protocol_4:
         text += pair("copies", "together", "equal files are on one side of the split")
     return text
 
 
-def _render_model(choices: ImageChoices, batch_norm: BatchNormMode | None, code_dir: Path | None) -> str:
+def _render_model(
+    choices: ImageChoices, batch_norm: BatchNormMode | None, code_dir: Path | None, *, computes_layer: bool
+) -> str:
     text = pair("architecture", choices.architecture or DEFAULT_ARCHITECTURE, "one of torchvision's classifiers")
     if choices.freeze and batch_norm == "frozen":
         text += pair("augment", [], "any of: crop, flip, vertical-flip, rotate, color")
     else:
         text += pair("augment", ["crop"], "also: flip, vertical-flip, rotate, color")
-    text += pair("freeze", choices.freeze, "train only the last layer")
+    text += pair("freeze", choices.freeze, "change only the last layer")
+    if computes_layer:
+        text += pair("last_layer", "lda", "computed from the sites' summed statistics")
     if batch_norm:
         text += pair("batch_norm", batch_norm, 'the running statistics: "frozen" or "adaptive"')
     if choices.weights is None:

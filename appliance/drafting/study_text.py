@@ -11,6 +11,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.template import Value, format_key, format_value
 from appliance.protocol.settings import MIN_UPDATES, Training
+from appliance.protocol.study_kind import LDA_ROUNDS
 from appliance.protocol.versioning import (
     DATASET_RULES_VERSION,
     PROTOCOL_VERSION,
@@ -120,6 +121,23 @@ def render(
     if has_trees:
         text += comment("Members see noisy sums of histograms. This is not differential privacy.")
     return text + render_privacy(target, has_norms=not has_trees, is_binary=is_binary)
+
+
+def render_computed_layer(name: str, task: str, training: Training, target: Target, *, is_binary: bool) -> str:
+    """Like ``render``, for a study that ends once it has computed its last layer."""
+    parts = [
+        render_head(name, target),
+        task,
+        _render_training(training),
+        comment("Only a site's local model trains with these, unless you add rounds."),
+        "\n[rounds]\n",
+        pair("last", LDA_ROUNDS, "these compute the last layer; any more train it"),
+        pair("watch", "loss", "the metric that selects the best model"),
+        _render_timing(target, has_trees=False),
+        "\n[privacy]\n",
+        render_privacy(target, has_norms=True, is_binary=is_binary),
+    ]
+    return "".join(parts)
 
 
 def render_script(name: str, task: str, target: Target) -> str:

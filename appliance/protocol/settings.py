@@ -378,6 +378,10 @@ class TaskSettings(Section, frozen=True):
         return self.name == "tabular" and self.options.get("model") == "trees"
 
     @property
+    def has_lda_layer(self) -> bool:
+        return self.name == IMAGE_TASK and self.options.get("last_layer") == "lda"
+
+    @property
     def threshold(self) -> float | None:
         """The decision threshold of a built-in classifier; None if it states no valid one."""
         if self.name not in ("tabular", IMAGE_TASK):

@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.protocol.model_metadata import ClassCount, MetricNames
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, Section, TaskSettings, Training
-from appliance.protocol.study_kind import ANALYSIS, BOOSTING, TRAINING, StudyKind
+from appliance.protocol.study_kind import ANALYSIS, BOOSTING, LDA_ROUNDS, TRAINING, TRAINING_AFTER_LDA, StudyKind
 from appliance.protocol.tree_settings import Directions, TreeSettings, feature_directions
 
 STUDY_REF_PREFIX = "study:"
@@ -53,7 +53,25 @@ class Study(Section, frozen=True, dict=True):
         """The properties of the study's rounds."""
         if self.task.kind == "analysis":
             return ANALYSIS
+        if self.computes_last_layer:
+            return TRAINING_AFTER_LDA
         return BOOSTING if self.task.has_trees else TRAINING
+
+    @property
+    def computes_last_layer(self) -> bool:
+        """Whether the first rounds compute the last layer from summed statistics. An initial model keeps its own."""
+        return self.task.has_lda_layer and self.initial is None
+
+    @property
+    def trains_weights(self) -> bool:
+        """Whether the updates of the last training round, if any, are weights."""
+        return self.sums_weights(self.rounds.last or LDA_ROUNDS + 1)
+
+    def sums_weights(self, study_round: int) -> bool:
+        """Return whether the updates of a training round are weights, unless an operator has rolled the study back."""
+        if self.computes_last_layer:
+            return study_round > LDA_ROUNDS
+        return not self.kind.sums_histograms
 
     @property
     def has_private_trees(self) -> bool:

@@ -38,6 +38,9 @@ class StudyKind:
 
 
 TRAINING = StudyKind()
+LDA_ROUNDS = 3
+"""The number of rounds that compute a network's last layer (``appliance.aggregation.lda``), before any training."""
+TRAINING_AFTER_LDA = StudyKind(untrained_rounds=LDA_ROUNDS - 1)
 BOOSTING = StudyKind(
     sums_histograms=True,
     # Two rounds choose the bins, and one the first splits.

@@ -17,7 +17,7 @@ from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, SCRIPT_TASK, D
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.study_kind import BOOSTING
+from appliance.protocol.study_kind import BOOSTING, LDA_ROUNDS
 from appliance.protocol.transcript import Transcript
 from appliance.protocol.versioning import (
     COMPRESSED_SUM_VERSION,
@@ -151,6 +151,8 @@ def _task_errors(study: Study, protocol: int) -> Iterator[str]:
         yield from _analysis_errors(study)
     if study.task.has_trees:
         yield from _tree_errors(study, protocol)
+    if study.computes_last_layer:
+        yield from _lda_errors(study)
     if study.task.bundle:
         yield from _bundle_errors(study)
 
@@ -279,6 +281,16 @@ def _private_tree_errors(study: Study) -> Iterator[str]:
         )
     if study.initial is not None and study.rounds.last == 1:
         yield "rounds.last: must be at least 2, because with privacy.epsilon the first round only counts rows"
+
+
+def _lda_errors(study: Study) -> Iterator[str]:
+    key = "task.options.last_layer"
+    if study.privacy.epsilon is not None:
+        yield f"{key}: is not available with privacy.epsilon, because its sums have no noise; remove this key"
+    if study.privacy.exchange != "sum":
+        yield f'{key}: needs privacy.exchange = "sum", or the leader would read each site\'s sums; remove this key'
+    if study.rounds.last and study.rounds.last < LDA_ROUNDS:
+        yield f"rounds.last: must be at least {LDA_ROUNDS}, the round that finishes the last layer"
 
 
 def _bundle_errors(study: Study) -> Iterator[str]:

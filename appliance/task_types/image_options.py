@@ -42,6 +42,7 @@ class ImageOptions(Section, frozen=True):
         batch_norm: ``frozen`` normalizes with the initial model's running statistics, also in training. ``adaptive``
             estimates them again in each round. If unset, they follow the architecture's own momentum.
         threshold: the probability from which the second of two classes is predicted. The default is the likelier class.
+        last_layer: ``lda`` computes the last layer from summed statistics, before any training.
     """
 
     classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
@@ -57,6 +58,7 @@ class ImageOptions(Section, frozen=True):
     copies: Literal["together", "separate"] | UnsetType = UNSET
     batch_norm: BatchNormMode | UnsetType = UNSET
     threshold: Threshold | UnsetType = UNSET
+    last_layer: Literal["lda"] | UnsetType = UNSET
 
 
 def has_batch_norm(architecture: str) -> bool:
@@ -64,6 +66,11 @@ def has_batch_norm(architecture: str) -> bool:
     if architecture.startswith("vgg"):
         return architecture.endswith("_bn")
     return not architecture.startswith(("alexnet", "convnext", "squeezenet", "swin", "vit_"))
+
+
+def has_linear_last_layer(architecture: str) -> bool:
+    """Return whether one of torchvision's classifiers ends with a linear layer that has a bias."""
+    return not architecture.startswith(("maxvit", "squeezenet"))
 
 
 def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> ImageOptions:
@@ -82,6 +89,11 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
         raise OperatorError("task.options.classes: a name is repeated")
     validate_threshold(options.threshold, options.classes)
 
+    if options.last_layer and not has_linear_last_layer(options.architecture):
+        raise OperatorError(
+            f"task.options.last_layer: {options.architecture} does not end with a linear layer that has a bias; remove "
+            "this key"
+        )
     if options.weights is not None and options.weights not in task.files:
         raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")
     if is_private and options.group is not None:

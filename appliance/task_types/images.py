@@ -14,6 +14,10 @@ _NEEDS_BATCH_NORM = KeyRule(
     text="has no effect, because task.options.architecture has no BatchNorm",
     holds=lambda study: not has_batch_norm(str(study.task.options.get("architecture", DEFAULT_ARCHITECTURE))),
 )
+_NEEDS_NEW_MODEL = KeyRule(
+    text="has no effect with initial, whose last layer is kept",
+    holds=lambda study: study.initial is not None,
+)
 _MAX_FINE_TUNING_RATE = 0.0003
 
 
@@ -66,6 +70,7 @@ class Images(TaskType):
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
         rules |= option_keys(*_PROTOCOL_4_KEYS)
         rules["task.options.threshold"] = (PRIVATE_THRESHOLD,)
+        rules["task.options.last_layer"] = (_NEEDS_NEW_MODEL,)
         rules["task.options.augment"] = (NEEDS_TRAINING,)
         rules["task.options.batch_norm"] = (NEEDS_TRAINING, _NEEDS_BATCH_NORM, _NEEDS_LOW_RATE)
         return rules

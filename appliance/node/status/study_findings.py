@@ -104,6 +104,8 @@ def _has_unchanged_weights(state: StudyState) -> bool:
         model = state.lineage.get(version)
         if not study_round or model is None or not model.updates:
             continue
+        if study.computes_last_layer and not study.sums_weights(study_round):
+            continue
         adds_optimizer_state = study_round == 1 and bool(study.aggregation.spec.moments)
         if model.digest == model.base or _has_zero_norms(state, base=version - 1):
             unchanged_rounds += 1

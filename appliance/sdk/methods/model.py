@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 
+from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.protocol.study_kind import LDA_ROUNDS
 from appliance.sdk.views.methods import Fact
 from appliance.task_types.image_options import ImageOptions, has_batch_norm
 from appliance.task_types.registry import task_type
@@ -66,7 +68,16 @@ def training_facts(study: Study) -> Iterator[Fact]:
         return
 
     yield "Rounds", _describe_rounds(study)
-    if not study.kind.sums_histograms:
+    if study.computes_last_layer:
+        yield (
+            "Last layer",
+            (
+                f"computed in the first {LDA_ROUNDS} rounds, by linear discriminant analysis of the classes with "
+                f"{MIN_ROWS} or more training images or persons at a site; its temperature is fitted "
+                "to the validation sets"
+            ),
+        )
+    if study.trains_weights:
         if not task_type(study.task).runs_program:
             yield "Local training", _describe_local_training(study)
             if study.privacy.epsilon is not None:

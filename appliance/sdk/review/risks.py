@@ -29,6 +29,8 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
         yield from _update_risks(study)
         if study.kind.sums_histograms and not study.has_private_trees:
             yield from _tree_risks(study)
+        if study.computes_last_layer:
+            yield from _lda_risks()
 
     if not privacy.shares_site_metrics:
         text = "If this site misses a round, the others can estimate how many {} it has, also of each class."
@@ -119,6 +121,15 @@ def _tree_risks(study: Study) -> Iterator[str]:
         yield "The leader, or the only other site of a round, can read this site's histograms (trusted_sites)."
 
 
+def _lda_risks() -> Iterator[str]:
+    yield (
+        "From the features' covariance, a member that has an image can test whether it was used, far better than from "
+        "a round of training. The fewer images the other sites have, the better that works."
+    )
+    yield "If only this site has a class, the class's number of images and mean features are this site's own."
+    yield "Two such studies with different sites or images reveal the sums of the images in which they differ."
+
+
 def result_risks(study: Study) -> Iterator[str]:
     """Yield how another site can harm the model."""
     if study.is_evaluation_only:
@@ -126,6 +137,8 @@ def result_risks(study: Study) -> Iterator[str]:
 
     if study.kind.sums_histograms:
         yield "A faulty site can distort the histograms' ranges and new trees, but can't change finished trees."
+    if study.computes_last_layer:
+        yield "The sums for the last layer have no norm limits, so one faulty site can ruin that layer."
     if study.privacy.epsilon is None:
         yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."
     if study.privacy.exchange != "sum":
@@ -139,7 +152,7 @@ def result_risks(study: Study) -> Iterator[str]:
         yield f"{_NO_NORM_LIMITS}, because it trains trees."
     elif not study.aggregation.attackers:
         yield f"{_NO_NORM_LIMITS} (aggregation.attackers = 0), so one faulty site can ruin the model."
-    else:
+    elif study.trains_weights:
         yield "The size of each update is limited, but within that limit a dishonest site can bias the model."
 
     text = "A site that overstates its number of rows gains influence on the model"

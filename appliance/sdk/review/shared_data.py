@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.common.ids import NodeName
-from appliance.common.small_counts import MIN_SHARED_SAMPLES
+from appliance.common.small_counts import MIN_ROWS, MIN_SHARED_SAMPLES
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.study import Study
 from appliance.sdk.views.review import Topic
@@ -47,7 +47,7 @@ def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
             "This site's update: histograms that say, for ranges of each column's values, how many rows there are "
             "and how wrong the model is for them (the gradients). Random noise is added."
         )
-    else:
+    elif study.trains_weights:
         yield "This site's update: the trained weights, which are the numbers that the model learns from its rows."
     yield _VALIDATION_STATISTICS
 
@@ -70,6 +70,16 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
 
     if site not in study.validation_sites:
         yield from column_statistics(details)
+    if study.computes_last_layer and sends_update(study, site):
+        yield (
+            "Sums of the features that the pretrained network finds in the images (last_layer). Their totals give "
+            "each class's number of images and mean features, and the features' covariance, or part of it if the "
+            f"sites have few images. A class with fewer than {MIN_ROWS} training images or persons here is left out."
+        )
+        yield (
+            "Before those, this site's rounded number of persons, and how many have each feature. After them, the "
+            "validation loss at several confidence levels of the model."
+        )
 
 
 def column_statistics(details: StudyDetails) -> Iterator[str]:
@@ -105,7 +115,7 @@ def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:
     count = "exact number" if study.privacy.epsilon is None else "number"
     rows = "validation rows" if site in study.validation_sites else "rows"
     yield f"This site's {count} of {rows}, and the model's metrics at this site, such as its accuracy."
-    if sends_update(study, site) and not study.kind.sums_histograms:
+    if sends_update(study, site) and study.trains_weights:
         yield "How much this site's update changes the model, as one number (the update norm)."
 
     if study.privacy.shares_site_calibration:

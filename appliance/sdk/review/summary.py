@@ -123,7 +123,7 @@ def _describe_sent(details: StudyDetails, site: NodeName) -> str:
         named = ["row count", "metrics"]
         if study.privacy.shares_site_calibration:
             named.append("calibration")
-        if sends_update(study, site) and not study.kind.sums_histograms:
+        if sends_update(study, site) and study.trains_weights:
             named.append("update size")
         text += f" Under your name: {', '.join(named)}."
 
@@ -138,6 +138,10 @@ def _describe_numbers(details: StudyDetails, site: NodeName) -> str:
         return "exact counts and sums"
     if not sends_update(study, site):
         return "the model's metrics"
+
+    if study.computes_last_layer:
+        weights = ", trained weights" if study.trains_weights else ""
+        return f"each class's mean image features, their covariance{weights} and metrics"
 
     update = "noisy histograms" if study.kind.sums_histograms else "trained weights"
     if any(column_statistics(details)):

@@ -4,7 +4,6 @@ import contextlib
 import copy
 import hashlib
 import os
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,7 +31,7 @@ from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import read_image, survey_images
 from appliance.trainer.images.directory import canonical, class_indices, format_examples
 from appliance.trainer.images.label_query import LabelQuery
-from appliance.trainer.images.layout import describe_few_groups, describe_patients
+from appliance.trainer.images.layout import describe_few_groups, describe_patients, find_group
 from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
 from appliance.trainer.images.read_ahead import read_ahead
 from appliance.trainer.tabular.holdout_split import group_mask
@@ -403,24 +402,6 @@ def _label_images(listing: Listing, options: ImageOptions, mode: ReadMode, notes
         path = os.path.join(root, image.file)
         images.append(LabelledImage(path=path, label=label, group=group, name=name, person=image.person))
     return images
-
-
-def find_group(root: Path, file: str, pattern: str) -> str:
-    """Return what the pattern captures in a file's path, or the whole match if the pattern has no capturing group."""
-    match = re.search(pattern, file)
-    if match is None:
-        group = ""
-    elif match.re.groups:
-        group = "/".join([captured for captured in match.groups() if captured])
-    else:
-        group = match[0]
-
-    if not group:
-        raise DataError(
-            f"{root}: task.options.group finds no patient in {format_examples([file])}; "
-            "rename the file, or name the patients' column of a table of labels (columns.group in node.toml)"
-        )
-    return group
 
 
 def _check_images(images: Sequence[LabelledImage], options: ImageOptions, mode: ReadMode) -> list[str]:

@@ -4,7 +4,9 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
+from pathlib import Path
 
+from appliance.common.data_problems import DataError
 from appliance.trainer.images.directory import SPLIT_NAME, format_examples
 
 _PATIENT = re.compile(r"(?i)(?<![a-z])((?:patient|subject|person|case|sub|pat)[ _-]?)[0-9]+")
@@ -82,3 +84,21 @@ def describe_patients(files: Sequence[str]) -> str:
         f"the paths seem to name patients ({format_examples(repeated, limit=3)}), whose images would both train and "
         f"validate; set task.options.group, as study new --group '{pattern}' does"
     )
+
+
+def find_group(root: Path, file: str, pattern: str) -> str:
+    """Return what the pattern captures in a file's path, or the whole match if the pattern has no capturing group."""
+    match = re.search(pattern, file)
+    if match is None:
+        group = ""
+    elif match.re.groups:
+        group = "/".join([captured for captured in match.groups() if captured])
+    else:
+        group = match[0]
+
+    if not group:
+        raise DataError(
+            f"{root}: task.options.group finds no patient in {format_examples([file])}; "
+            "rename the file, or name the patients' column of a table of labels (columns.group in node.toml)"
+        )
+    return group

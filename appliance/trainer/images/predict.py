@@ -27,7 +27,6 @@ from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleK
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.evaluation.unseen_samples import FindTrained, find_unseen, leave_out_trained
 from appliance.trainer.images.copies import image_id
-from appliance.trainer.images.dataset import find_group
 from appliance.trainer.images.decoding import Survey
 from appliance.trainer.images.directory import (
     ImageDirectory,
@@ -40,6 +39,7 @@ from appliance.trainer.images.directory import (
     to_text,
 )
 from appliance.trainer.images.label_query import LabelQuery
+from appliance.trainer.images.layout import find_group
 from appliance.trainer.images.listing import list_dataset
 from appliance.trainer.images.task import ImageClassification
 from appliance.trainer.loading.task_code import verify_requirements

@@ -342,7 +342,8 @@ class LocalModel:
             self.trainer,
             self.study.digest,
             self._store.training_dir(self.study.name, is_large=self.needs_idle_cluster),
-            rounds=self.study.rounds.last,
+            # The local model trains its last layer, for which the few rounds that compute one may not suffice.
+            rounds=None if self.study.computes_last_layer else self.study.rounds.last,
             save_interval_s=self.save_interval_s or float("inf"),
             clock=self.clock,
             columns=columns,
