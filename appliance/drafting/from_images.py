@@ -151,7 +151,7 @@ def draft_from_images(
             warnings.append(_EXPORT_WARNING)
         report.append(("model", _describe_model(choices)))
         if computes_layer:
-            report.append(("last layer", "computed from sums, which disclose more than training; see study show"))
+            report.append(("last layer", "computed from sums, which disclose more than training"))
         elif choices.weights:
             report.append(("last layer", f"trained, because {obstacle}"))
 

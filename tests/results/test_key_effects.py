@@ -145,6 +145,7 @@ IMAGE_CHANGES = [
     Change("task.options.group", r"p\d+"),
     Change("task.options.label", "finding"),
     Change("task.options.copies", "together"),
+    Change("task.options.last_layer", "lda", given=SUM | {"rounds.last": 3}),
 ]
 STATISTICS_CHANGES = [
     Change("task.options.analyses", [{"method": "count"}]),

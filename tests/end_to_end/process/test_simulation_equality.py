@@ -88,7 +88,7 @@ def cluster(tmp_path_factory):
 
         cluster = stack.enter_context(contextlib.closing(BundleCluster(folder, 3, accept_code=True)))
         for number, node in enumerate(cluster.nodes.values()):
-            images = write_classes(node.folder / "images", ["cat", "dog"], count=6 + number)
+            images = write_classes(node.folder / "images", ["cat", "dog"], count=12 + number)
             held_out = write_classes(node.folder / "held-out", ["cat", "dog"], count=6)
             data = {
                 "table": write_table(node.folder / "rows.csv", number),
@@ -137,6 +137,12 @@ def test_images(cluster):
     options = {"classes": ["cat", "dog"], "architecture": "squeezenet1_1", "size": 32}
     task = {"name": "image-classification", "data": "images", "options": options}
     compare(cluster, "images", task=task, privacy=SHARED, rounds={"last": 1})
+
+
+def test_last_layer_from_summed_statistics(cluster):
+    options = {"classes": ["cat", "dog"], "architecture": "shufflenet_v2_x0_5", "size": 32, "last_layer": "lda"}
+    task = {"name": "image-classification", "data": "images", "options": options}
+    compare(cluster, "lda", task=task, privacy=SHARED, rounds={"last": 4, "watch": "loss"})
 
 
 @pytest.mark.release

@@ -1,7 +1,6 @@
 """The tutorial on images works as written, on real nodes."""
 
 import csv
-import re
 from pathlib import Path
 
 import pytest
@@ -12,13 +11,11 @@ from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _run_script
 @pytest.mark.release
 @pytest.mark.timeout(400)
 def test_tutorial_leads_from_three_directories_to_predictions(tmp_path: Path) -> None:
-    """Only the number of rounds is lowered."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    example_data, five_commands, stop = _blocks("tutorials/images.md")
+    example_data, weights, five_commands, stop = _blocks("tutorials/images.md")
     assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
-    commands = re.sub("(?=p2pfl-node run)", "sed -i 's/^last = 30/last = 5/' shapes.toml\n", five_commands)
     export = "p2pfl-node model export best --format torch --out model.pt2 --config clinics/node2/node.toml\n"
-    printed = _run_script(example_data + commands + export + stop, tmp_path, within_s=380)
+    printed = _run_script(example_data + weights + five_commands + export + stop, tmp_path, within_s=380)
     [inferred] = _blocks("tutorials/images.md", "")
     assert inferred in printed
     with (tmp_path / "demo/images" / "predictions.csv").open() as file:

@@ -122,6 +122,12 @@ def test_columns_include_those_that_select_split_and_identify(study):
     assert all(name in columns for name in ("age", "weight", "ward", "case", "admitted", "patient"))
 
 
+def test_computed_last_layer_is_among_what_is_sent():
+    study = changed(IMAGES, "task.options", IMAGES.task.options | {"last_layer": "lda"})
+    assert "covariance" in summary(study)["you send"]
+    assert "covariance" not in summary(IMAGES)["you send"]
+
+
 def test_condition_of_one_table_is_among_the_rows():
     assert "97" in summary(analysis(REGRESSION | {"where": {"age": {"from": 97}}}))["rows"]
 

@@ -1,0 +1,199 @@
+"""``task.options.last_layer``: its drafts, its rules, and whole studies in the simulation."""
+
+import shutil
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from appliance.aggregation.lda import discriminant
+from appliance.aggregation.lda.queries import Query, read_query
+from appliance.aggregation.serialization import network_arrays, read_metadata, with_metadata
+from appliance.drafting.from_images import ImageChoices, draft_from_images
+from appliance.drafting.study_text import Target
+from appliance.local.simulation import workers
+from appliance.local.simulation.secure_sum import SiteBehavior
+from appliance.local.simulation.simulation import Simulation
+from appliance.node.status.study_findings import study_findings
+from appliance.protocol.settings import Data, Machine
+from appliance.protocol.study_validation import stored_study_error
+from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
+from appliance.study_setup.study_file import load_study
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.images.lda_trainer import LdaTrainer
+from appliance.trainer.process.study_session import create_trainer
+from tests.unit.trainer.images.digit_images import SMALL_ARCHITECTURE, write_digits, write_weights
+
+pytestmark = pytest.mark.slow
+WEIGHTS = Path("weights.safetensors")
+CLASSES = ("0", "1", "2", "3")
+MIN_ACCURACY = 0.6
+"""The backbone is random, and chance is a third."""
+
+
+@pytest.fixture(autouse=True)
+def _workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(workers, "count_workers", lambda *_, **__: 0)
+    write_weights(WEIGHTS)
+    write_digits(Path("validation"), dict.fromkeys("012", range(100, 110)))
+
+
+def site(name, images):
+    return Data("images", write_digits(Path(name).absolute(), images), Path("validation").absolute())
+
+
+def mixed_sites():
+    """Class 3 has too few images at each site."""
+    parts = (range(20), range(20, 40), range(40, 60))
+    return [site(f"mixed{part[0]}", dict.fromkeys("012", part) | {"3": part[:4]}) for part in parts]
+
+
+def draft(sites, target=Target("images"), **choices):  # noqa: B008 - frozen
+    choices = {"architecture": SMALL_ARCHITECTURE, "size": 32, "weights": WEIGHTS, "freeze": True, **choices}
+    text = draft_from_images("s", sites, ImageChoices(classes=CLASSES, **choices), Path(), target).text
+    Path("s.toml").write_text(text)
+    return load_study(Path("s.toml"))
+
+
+class Recorder(SiteBehavior):
+    def __init__(self):
+        self.rounds = {}
+
+    def result(self, site, plan, base, result):
+        self.rounds[plan.round] = (plan, read_query(plan.study, base), result)
+        return result
+
+
+def run(study, sites, rounds=3):
+    shutil.rmtree("cache", ignore_errors=True)
+    simulation = Simulation(study, sites, Path("cache").absolute(), Path().absolute())
+    recorder = Recorder()
+    metrics = list(simulation.run(rounds, study.aggregation, recorder))
+    return simulation, metrics, list(recorder.rounds.values())
+
+
+def test_layer_is_that_of_the_admitted_images_however_the_classes_are_divided():
+    sites = mixed_sites()
+    study = draft(sites)
+    simulation, metrics, rounds = run(study, sites)
+    assert [query and query.step for _, query, _ in rounds] == [None, "counts", "moments", "losses", None]
+    assert metrics[-1].accuracy > MIN_ACCURACY
+    assert simulation.best_model == simulation.last_model
+    assert read_query(study, simulation.best_model) is None
+    assert study_findings(simulation._latest[1].state, members=3) == ([], [])
+    assert rounds[2][0].first_cohort == tuple(simulation.names)  # the sites that were counted
+
+    query = rounds[2][1]
+    assert query.directions == (48 + 48) // 8
+    pooled = create_trainer(
+        study, {"images": site("pooled", dict.fromkeys("012", range(60)))}, Machine(), Path("state"), Path()
+    )
+    network = pooled.network.module.eval()
+    network.fc = torch.nn.Identity()
+    pixels, labels = next(iter(pooled.task.training.batches([torch.arange(180)])))
+    features = network(pooled.task.inputs(pixels)).double().numpy(force=True)
+    assert query.rare == tuple(np.flatnonzero(np.count_nonzero(features, axis=0) < 60))
+
+    is_member = np.eye(4)[labels]
+    common = query.without_rare(features)
+    totals = {"counts": is_member.sum(0), "sums": is_member.T @ features, "squares": np.square(features).sum(0)}
+    expected, _ = discriminant.fit(query, totals | {"products": common.T @ common @ query.projection()})
+
+    by_class = [site(f"class{name}", {name: range(60)}) for name in "012"]
+    for model in (simulation.best_model, run(study, by_class)[0].best_model):
+        weights = network_arrays(model)["fc.weight"]
+        scale = np.abs(expected).max() / np.abs(weights).max()  # the temperature
+        np.testing.assert_allclose(scale * weights, expected, atol=1e-3 * np.abs(expected).max())
+
+
+def test_training_continues_from_the_layer_with_compression_and_hidden_row_counts():
+    sites = mixed_sites()
+    study = draft(sites, freeze=False)
+    study = replace(
+        study,
+        training=replace(study.training, epochs=1, learning_rate=1e-6),
+        privacy=type(study.privacy)(exchange="sum"),
+        delivery=replace(study.delivery, compression="int8"),
+        aggregation=replace(study.aggregation, strategy="fedavgm"),
+    )
+    simulation, metrics, rounds = run(study, sites, rounds=4)
+
+    assert network_arrays(rounds[4][2].weights).keys() == network_arrays(simulation.last_model).keys()
+    assert min(metrics[3].accuracy, metrics[4].accuracy) > MIN_ACCURACY
+
+
+def test_initial_model_can_not_skip_the_counts():
+    initial_model = LdaTrainer.initial_model
+
+    def ask_for_whole_covariance(self):
+        model = initial_model(self)
+        query = Query("moments", "fc.weight", "fc.bias", classes=4, features=1024, directions=1024)
+        return b"".join(with_metadata(model, read_metadata(model) | query.to_metadata()))
+
+    sites = mixed_sites()
+    with mock.patch.object(LdaTrainer, "initial_model", ask_for_whole_covariance):
+        study = draft(sites)
+        model = Simulation(study, sites, Path("cache").absolute(), Path().absolute()).initial_model
+    assert read_query(study, model).step == "counts"
+
+
+def test_minimum_counts_persons_and_the_site_is_warned():
+    data = site("patients", {"0": range(20), "1": range(20)})
+    for number, file in enumerate(sorted((data.path / "1").iterdir())):
+        file.rename(file.with_name(f"patient{number // 4}_{number}.png"))
+    study = draft(mixed_sites())
+    study.task.options["group"] = r"patient\d+|\d+_\d+"
+    trainer = create_trainer(study, {"images": data}, Machine(), Path("state"), Path())
+
+    query = Query("moments", "fc.weight", "fc.bias", classes=4, features=1024)
+    assert trainer._answer(query, lambda _: None)["counts"].tolist() == [20, 0, 0, 0]
+    assert any(isinstance(note, WarningLine) and "last_layer" in note for note in trainer.task.notes)
+
+
+def test_study_pauses_if_fewer_than_two_classes_are_admitted():
+    study = draft(mixed_sites())
+    simulation, _, _ = run(study, [site(f"few{number}", {"0": range(12), "1": range(3)}) for number in range(3)])
+    state = simulation._latest[1].state
+    assert state.state == "paused"
+    assert "last_layer" in state.lineage.head.because
+
+
+def test_draft_computes_the_layer_only_where_it_can():
+    sites = mixed_sites()
+    assert draft(sites).rounds.last == 3
+    assert draft(sites, freeze=False).computes_last_layer
+    assert required_features(draft(sites))["task.options.last_layer"] == 6
+
+    trained = [
+        draft(sites, weights=None, freeze=False),
+        draft(sites, Target("images", protocol=5)),
+        draft(sites, Target("images", members=2)),
+        draft(sites, architecture="squeezenet1_1"),
+        draft([replace(sites[0], epsilon=3.0)]),
+        draft([site("few", dict.fromkeys("012", range(9)))]),
+    ]
+    assert [(study.computes_last_layer, study.rounds.last) for study in trained] == [(False, 30)] * len(trained)
+
+
+def test_epsilon_sealed_updates_and_too_few_rounds_are_refused():
+    study = draft(mixed_sites())
+    assert not stored_study_error(study, PROTOCOL_VERSION)
+    for invalid in (
+        replace(study, privacy=replace(study.privacy, epsilon=3.0)),
+        replace(study, privacy=type(study.privacy)(exchange="sealed", trusted_sites=True)),
+        replace(study, rounds=replace(study.rounds, last=2)),
+    ):
+        assert "last" in stored_study_error(invalid, PROTOCOL_VERSION)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("architecture", ["convnext_tiny", "densenet121", "googlenet", "mobilenet_v3_small", "swin_t"])
+def test_other_families_compute_their_layer(architecture):
+    write_weights(WEIGHTS, architecture)
+    sites = mixed_sites()
+    _, metrics, _ = run(draft(sites, architecture=architecture), sites)
+    assert metrics[-1].accuracy > MIN_ACCURACY
