@@ -298,7 +298,7 @@ _SECTIONS = [
     help="Pin a file or a directory that the code loads. Repeat for several. For an image classifier, give a "
     "safetensors file in studies.code.",
 )
-@click.option("--freeze", is_flag=True, help="Train only the last layer.")
+@click.option("--freeze", is_flag=True, help="Change only the last layer.")
 @click.option(
     "--size",
     type=int,

@@ -77,8 +77,9 @@ def run(study, sites, rounds=3):
 
 
 def test_layer_is_that_of_the_admitted_images_however_the_classes_are_divided():
+    write_weights(WEIGHTS, "resnet18")  # the small network's random features hardly vary, so their rounding shows
     sites = mixed_sites()
-    study = draft(sites)
+    study = draft(sites, architecture="resnet18")
     simulation, metrics, rounds = run(study, sites)
     assert [query and query.step for _, query, _ in rounds] == [None, "counts", "moments", "losses", None]
     assert metrics[-1].accuracy > MIN_ACCURACY
