@@ -59,7 +59,8 @@ def _divide_by_covariance(
     variances = scale * scatter
     variances[list(query.rare)] += _RARE_VARIANCE * variances.mean()
     if not query.directions:
-        return right / (variances + sphere)[:, None]
+        quotient: Floats = right / (variances + sphere)[:, None]
+        return quotient
 
     projected_means = query.without_rare(means)
     if not query.has_whole_covariance:
@@ -83,7 +84,8 @@ def _divide_by_approximation(query: Query, products: Floats, variances: Floats, 
     scaled_right = right / diagonal[:, None]
     capacitance = core + multiply(products.T, scaled_products)
     correction = solve(capacitance, multiply(products.T, scaled_right))
-    return scaled_right - multiply(scaled_products, correction)
+    quotient: Floats = scaled_right - multiply(scaled_products, correction)
+    return quotient
 
 
 def _log(value: float) -> float:
