@@ -12,6 +12,7 @@ from appliance.common.ids import Digest, NodeName
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.federation.storage.updates import PendingUpdate, UpdateStore
 from appliance.protocol.settings import Rounds
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.node_process import LogLine, current_process
@@ -51,7 +52,7 @@ async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) 
     assert len(study_lines) == 4, "expected the study's start, two approvals and the trainer's data loading"
     assert [text for text in own if not text.startswith("study toy, ")] == [
         f"{first} leads term 1",
-        "the cluster uses protocol 5",
+        f"the cluster uses protocol {PROTOCOL_VERSION}",
         f"{second} leads term 2, after {first}",
         f"{restarted} is shutting down: stopped by its operator",
         f"{stopped} is shutting down: stopped by its operator",

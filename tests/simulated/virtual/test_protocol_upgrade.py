@@ -34,7 +34,7 @@ async def test_new_cluster_uses_latest_protocol_while_one_founder_is_down(tmp_pa
 
 
 @pytest.mark.ci_cases("1")
-@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("protocol", [1, 2, PROTOCOL_VERSION - 1])
 @on_virtual_time
 async def test_finalize_needs_every_member_and_survives_snapshots_and_restarts(tmp_path, protocol):
     async with running(tmp_path, nodes=4, protocol=protocol, compact_after=6) as cluster:

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.config.config import load
-from appliance.protocol.versioning import required_features
+from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
 from appliance.study_setup.study_file import load_study
 
 TASK = """
@@ -104,7 +104,7 @@ def test_endless_first_studies_are_trials():
     assert trial.rounds.grace_period_s == 5
 
 
-@pytest.mark.parametrize("protocol", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("protocol", range(1, PROTOCOL_VERSION + 1))
 def test_ansible_chooses_a_first_study_that_the_initial_protocol_supports(protocol):
     jinja2, yaml = pytest.importorskip("jinja2"), pytest.importorskip("yaml")
     role = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"

@@ -42,7 +42,8 @@
          else 2 if '0.3' in p2pfl_node_releases
          else 3 if '0.4' in p2pfl_node_releases
          else 4 if '0.5' in p2pfl_node_releases
-         else 5 }}
+         else 5 if '0.6' in p2pfl_node_releases
+         else 6 }}
   block:
     # If the CA did not exist yet, no node can have run.
     - name: Check that no unreachable machine may hold an existing cluster
