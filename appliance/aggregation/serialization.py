@@ -14,7 +14,7 @@ can read a model with any state or none, whatever its own strategy. Updates carr
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -43,14 +43,16 @@ _METADATA = "__metadata__"
 _Offset = Annotated[int, Meta(ge=0, lt=2**53)]
 
 
-class _Entry(Struct, frozen=True, forbid_unknown_fields=True):
+class HeaderEntry(Struct, frozen=True, forbid_unknown_fields=True):
+    """A tensor in a header. Its offsets count from the end of the header."""
+
     dtype: str
     shape: tuple[_Offset, ...]
     data_offsets: tuple[_Offset, _Offset]
 
 
 _decoder: msgspec.json.Decoder[dict[str, msgspec.Raw]] = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_entry_decoder: msgspec.json.Decoder[_Entry] = msgspec.json.Decoder(_Entry)
+_entry_decoder: msgspec.json.Decoder[HeaderEntry] = msgspec.json.Decoder(HeaderEntry)
 
 
 Metadata = Mapping[str, str]
@@ -160,6 +162,17 @@ def read_layout(content: Buffer) -> ModelLayout:
     return layout
 
 
+def read_entries(content: Buffer) -> tuple[dict[str, HeaderEntry], int]:
+    """Return the entries of a file with any dtypes, and the offset of the tensor data.
+
+    Raises:
+        RemoteError: the header is malformed, or the tensors don't cover the data exactly.
+    """
+    entries, start = _parse_entries(content, MAX_HEADER_BYTES)
+    _check_coverage(entries, len(content) - start)
+    return entries, start
+
+
 def read_metadata(content: Buffer) -> dict[str, str]:
     """Read a model's metadata. Raises RemoteError if the header is malformed."""
     entries, _ = _parse_raw_entries(content, MAX_HEADER_BYTES)
@@ -206,14 +219,20 @@ def _tensor_size(tensor: TensorLayout) -> int:
 
 def encode_header(layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Return the length prefix and the header, padded to a multiple of 8 bytes to align the tensor data."""
-    entries: dict[str, _Entry | Metadata] = {}
+    sized = ((tensor.name, tensor.dtype, tensor.shape, _tensor_size(tensor)) for tensor in layout)
+    return encode_sized_header(sized, metadata)
+
+
+def encode_sized_header(tensors: Iterable[tuple[str, str, tuple[int, ...], int]], metadata: Metadata | None) -> bytes:
+    """Like ``encode_header``, for any dtypes. Each tensor is given as its name, dtype, shape and size in bytes."""
+    entries: dict[str, HeaderEntry | Metadata] = {}
     if metadata:
         entries[_METADATA] = metadata
 
     begin = 0
-    for tensor in layout:
-        end = begin + _tensor_size(tensor)
-        entries[tensor.name] = _Entry(dtype=tensor.dtype, shape=tensor.shape, data_offsets=(begin, end))
+    for name, dtype, shape, size in tensors:
+        end = begin + size
+        entries[name] = HeaderEntry(dtype=dtype, shape=shape, data_offsets=(begin, end))
         begin = end
 
     text = msgspec.json.encode(entries)
@@ -232,7 +251,7 @@ def _tensor_bytes(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
     return flat.view(np.uint8).data
 
 
-def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
+def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[str, HeaderEntry], int]:
     """Return the header entries by name, and the offset of the tensor data."""
     # Reject a header longer than these layouts can need before parsing it: parsed JSON takes many times its size.
     longest = max(len(encode_header(layout)) for layout in layouts)
@@ -240,7 +259,7 @@ def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[
     return _parse_entries(content, max_bytes)
 
 
-def _parse_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, _Entry], int]:
+def _parse_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, HeaderEntry], int]:
     """Return the tensors' entries in a header of at most ``max_bytes``, and the offset of the tensor data."""
     raw, start = _parse_raw_entries(content, max_bytes)
     raw.pop(_METADATA, None)
@@ -259,7 +278,7 @@ def _parse_raw_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, msgsp
     return entries, header_end
 
 
-def _check_entry(entry: _Entry, tensor: TensorLayout) -> None:
+def _check_entry(entry: HeaderEntry, tensor: TensorLayout) -> None:
     if entry.dtype != tensor.dtype:
         raise RemoteError(f"the tensor {tensor.name} is not of type {tensor.dtype}")
     if entry.shape != tensor.shape:
@@ -269,7 +288,7 @@ def _check_entry(entry: _Entry, tensor: TensorLayout) -> None:
         raise RemoteError(f"the size of the tensor {tensor.name} does not match its shape")
 
 
-def _check_coverage(entries: dict[str, _Entry], available: int) -> None:
+def _check_coverage(entries: dict[str, HeaderEntry], available: int) -> None:
     """Check that the tensors cover the data section exactly: no gaps, overlaps or trailing bytes."""
     position = 0
     for begin, end in sorted(entry.data_offsets for entry in entries.values()):

@@ -1,19 +1,17 @@
 """Reads and composes safetensors files of any dtypes, without loading their tensors.
 
-``aggregation.serialization`` has the format. It handles only the dtypes that nodes exchange.
+``aggregation.serialization`` reads and writes the header. Its arrays have only the dtypes that nodes exchange.
 """
 
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Any
 
-import msgspec
 import numpy as np
-from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from appliance.aggregation.serialization import read_metadata
+from appliance.aggregation.serialization import HeaderEntry, encode_sized_header, read_entries
 from appliance.common.errors import RemoteError
 from appliance.common.zero_copy import Buffer, BufferChain, BufferSlice, join, read_chunks
 
@@ -33,17 +31,8 @@ DTYPES: dict[str, np.dtype[Any]] = {
     "I64": np.dtype("<i8"),
 }
 """The NumPy dtype in which each safetensors dtype is read. NumPy has no bfloat16, so its bits are read."""
-_LENGTH_BYTES = 8
-_METADATA = "__metadata__"
 
-_Size = Annotated[int, Meta(ge=0, lt=2**53)]
 _Conversion = Callable[[NDArray[Any]], NDArray[Any]]
-
-
-class _Entry(Struct, frozen=True):
-    dtype: str
-    shape: tuple[_Size, ...]
-    data_offsets: tuple[_Size, _Size]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,31 +77,19 @@ class _ConvertedBuffer:
 
 def read_tensors(file: Buffer) -> dict[str, StoredTensor]:
     """Return a file's tensors by name. Reads only the header. Raises RemoteError if the file is malformed."""
-    read_metadata(file)  # rejects a header that is too long
-    start = _LENGTH_BYTES + int.from_bytes(file[:_LENGTH_BYTES], "little")
-    try:
-        raw_entries = msgspec.json.decode(file[_LENGTH_BYTES:start], type=dict[str, msgspec.Raw])
-        raw_entries.pop(_METADATA, None)
-        entries = {name: msgspec.json.decode(raw, type=_Entry) for name, raw in raw_entries.items()}
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise RemoteError("not a safetensors file: the header can't be read") from None
+    entries, start = read_entries(file)
 
     tensors = {}
-    position = 0
-    for name, entry in sorted(entries.items(), key=lambda item: item[1].data_offsets):
+    for name, entry in entries.items():
+        if not _matches_shape(entry):
+            raise RemoteError("not a safetensors model: a tensor's size does not match its shape")
         begin, end = entry.data_offsets
-        if begin != position or not _matches_shape(entry):
-            raise RemoteError("not a safetensors file: a tensor has the wrong offset or size")
         content = BufferSlice(file, start + begin, start + end)
         tensors[name] = StoredTensor(dtype=entry.dtype, shape=entry.shape, content=content)
-        position = end
-
-    if start + position != len(file):
-        raise RemoteError("not a safetensors file: its size differs from that of its tensors")
     return tensors
 
 
-def _matches_shape(entry: _Entry) -> bool:
+def _matches_shape(entry: HeaderEntry) -> bool:
     begin, end = entry.data_offsets
     if entry.dtype not in DTYPES:
         return begin <= end
@@ -125,22 +102,11 @@ def compose_file(tensors: Mapping[str, StoredTensor], metadata: Mapping[str, str
     if len({tensor.dtype for tensor in tensors.values()}) > 1:
         names.sort(key=lambda name: -tensors[name].item_size)  # so that each tensor is aligned
 
-    entries: dict[str, object] = {}
-    if metadata:
-        entries[_METADATA] = metadata
-    begin = 0
-    for name in names:
-        tensor = tensors[name]
-        end = begin + len(tensor.content)
-        entries[name] = _Entry(dtype=tensor.dtype, shape=tensor.shape, data_offsets=(begin, end))
-        begin = end
-
-    header = msgspec.json.encode(entries)
-    padding = -len(header) % 8  # aligns the tensors
-    header += b" " * padding
-    length = len(header).to_bytes(_LENGTH_BYTES, "little")
-    contents = [tensors[name].content for name in names]
-    return BufferChain(length + header, *contents)
+    ordered = {name: tensors[name] for name in names}
+    sized = [(name, tensor.dtype, tensor.shape, len(tensor.content)) for name, tensor in ordered.items()]
+    header = encode_sized_header(sized, metadata)
+    contents = [tensor.content for tensor in ordered.values()]
+    return BufferChain(header, *contents)
 
 
 def load_bytes(file: Buffer) -> bytes:
