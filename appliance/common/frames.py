@@ -9,8 +9,10 @@ from appliance.common.errors import OperatorError
 
 FRAME_SEPARATOR = b"\0"
 """In a command's output, it ends the text and precedes a frame."""
-PERSONALIZED_PREDICTOR = "the global and the local model"
-"""It ends the text of ``model predict`` if the personalized model has answered."""
+FIELDS_SEPARATOR = b"\1"
+"""In a command's text, it precedes the fields of the result, as JSON."""
+FIELDS_VARIABLE = "P2PFL_RESULT_FIELDS"
+"""``Node`` sets it to ask a command for the fields of its result. A command of release 0.6 would reject a flag."""
 
 
 def encode_frame(frame: Any) -> bytes:

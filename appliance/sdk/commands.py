@@ -5,6 +5,7 @@ A separate process has the node's libraries, so a notebook needs neither PyTorch
 
 import importlib.util
 import logging
+import os
 import re
 import shutil
 import subprocess
@@ -13,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
+from appliance.common.frames import FIELDS_VARIABLE
 from appliance.config.config import DEFAULT_PATH
 from appliance.system.installation import PACKAGED_COMMAND, is_packaged_code
 
@@ -45,8 +47,9 @@ def pipe_command(
         words += _format_option(name, value)
     words += ["--", *map(str, arguments)]
 
+    environment = os.environ | {FIELDS_VARIABLE: "1"}
     process = subprocess.run(  # noqa: S603 - this product's own command, without a shell
-        words, input=content, capture_output=True, check=False
+        words, input=content, env=environment, capture_output=True, check=False
     )
     stderr = process.stderr.decode(errors="replace")
     if process.returncode == 0:

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.common.frames import FRAME_SEPARATOR, PERSONALIZED_PREDICTOR, decode_frame, encode_frame
+from appliance.common.frames import FIELDS_SEPARATOR, FRAME_SEPARATOR, decode_frame, encode_frame
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.zero_copy import Buffer
 from appliance.config.config import DEFAULT_PATH, load
@@ -502,16 +502,17 @@ class Node:
         options = {"study": study, "out": target, "frame_in": is_frame, "frame_out": out is None, **options}
 
         output = pipe_command(self._file, "model predict", [version, source], options, content)
-        summary, _, encoded = output.partition(FRAME_SEPARATOR)
+        printed, _, encoded = output.partition(FRAME_SEPARATOR)
+        summary, _, encoded_fields = printed.partition(FIELDS_SEPARATOR)
         text = summary.decode(errors="replace").strip()
-        is_personalized = " ".join(text.split()).endswith(PERSONALIZED_PREDICTOR)
-        is_unnoticed = is_personalized and out is not None  # a path can't say so
+        fields = msgspec.json.decode(encoded_fields or b"{}")  # a command of release 0.6 prints none
+        is_unnoticed = fields.get("personalized") and out is not None  # a path can't say so
         log.log(logging.WARNING if is_unnoticed else logging.INFO, "%s", text)
         if out is not None:
             return Path(out)
 
         predictions = decode_frame(encoded)
-        predictions.attrs = {"personalized": is_personalized, "summary": text}
+        predictions.attrs = {**fields, "summary": text}
         if is_frame:
             predictions.index = table.index.copy()
         return predictions

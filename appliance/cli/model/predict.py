@@ -1,6 +1,8 @@
 """``p2pfl-node model predict``: batch prediction for a table or a directory of images."""
 
+import json
 import math
+import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -22,7 +24,7 @@ from appliance.cli.shared.model_options import (
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
-from appliance.common.frames import FRAME_SEPARATOR
+from appliance.common.frames import FIELDS_SEPARATOR, FIELDS_VARIABLE, FRAME_SEPARATOR
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.common.wrapping import wrap
@@ -158,6 +160,9 @@ def predict(
     by_model = f", by {description}" if isinstance(version, str) else ""
     click.echo(f"{out}: {result.rows} rows{by_model}")
     _print_summary(result, details.study, entry, threshold)
+    if FIELDS_VARIABLE in os.environ:
+        fields = json.dumps({"personalized": result.is_personalized})
+        click.echo(FIELDS_SEPARATOR + fields.encode(), nl=False)
     if frame_out:
         click.echo(FRAME_SEPARATOR + result.frame, nl=False)
 

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
-from appliance.common.frames import PERSONALIZED_PREDICTOR, encode_table
+from appliance.common.frames import encode_table
 from appliance.config.config import Config
 from appliance.jobs.job import Caller, Inputs, Job
 from appliance.jobs.row_counts import wrap_warning
@@ -62,6 +62,8 @@ class Predictions(Struct, frozen=True):
     summary: dict[str, float]
     lines: list[ReportLine]
     predictor: str
+    is_personalized: bool
+    """Whether this site's local model took part."""
     frame: bytes = b""
     """The predictions, if the job has no ``target``."""
 
@@ -141,7 +143,14 @@ class PredictJob(Job[Predictions], frozen=True):
 
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]
         frame = encode_table(returned[0]) if returned else b""
-        return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor, frame=frame)
+        return Predictions(
+            rows=rows,
+            summary=summary,
+            lines=report,
+            predictor=predictor,
+            is_personalized=personalized is not None,
+            frame=frame,
+        )
 
     @contextmanager
     def _missing_column_errors(self) -> Iterator[None]:
@@ -178,4 +187,4 @@ class PredictJob(Job[Predictions], frozen=True):
             personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest)
         except OperatorError as error:
             return None, f"the global model only: {error}"
-        return personalized, PERSONALIZED_PREDICTOR
+        return personalized, "the global and the local model"

@@ -5,6 +5,7 @@ import csv
 import json
 import re
 import warnings
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -282,6 +283,26 @@ async def test_predict_uses_personalized_model_unless_common_is_given(
         assert is_personalized == (flag == "--force")
     assert predictions["--common"] == pytest.approx([0, 1], abs=1e-3)
     assert predictions["--force"] == pytest.approx([0.9, 0.1], abs=1e-3)
+
+
+@pytest.mark.parametrize("is_personalized", [True, False])
+async def test_node_predict_says_whether_the_local_model_took_part(
+    folder, loans, local_model, tmp_path, caplog, is_personalized
+):
+    frame = pd.DataFrame({"income": [-1.5, 3]})
+    predict = partial(Node(folder / "node.toml").predict, "digits", frame, version=1, common=not is_personalized)
+
+    async with served(loans, folder / "state"):
+        predictions = await asyncio.to_thread(predict)
+        caplog.clear()
+        await asyncio.to_thread(predict, out=tmp_path / "said.csv")
+
+    assert predictions.attrs["personalized"] is is_personalized
+    assert predictions.attrs["summary"].replace("\n", "").isprintable()
+    warnings = [
+        record for record in caplog.records if (record.name, record.levelname) == ("appliance.sdk.node", "WARNING")
+    ]
+    assert len(warnings) == is_personalized
 
 
 async def test_export_of_an_evaluation_names_its_model(folder, loans, tmp_path):
