@@ -11,7 +11,7 @@ from appliance.jobs.site_python import trainer_python
 from appliance.protocol.settings import Delivery, Rounds
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
-from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.protocol.versioning import PROTOCOL_VERSION, ROUND_RULES_VERSION
 from appliance.study_setup.start_rules import ClusterFacts
 from appliance.task_types.registry import task_type
 
@@ -54,7 +54,7 @@ def _site_limits(study: Study, sites: SimulatedSites, cluster: ClusterFacts) -> 
     members = study.privacy.sites or cluster.members or ()
     if missing := set(members).difference(sites.names):
         yield f"This result lacks {format_names(missing)}. Repeat --config to add a site."
-    if cluster.protocol < PROTOCOL_VERSION:
+    if cluster.protocol < ROUND_RULES_VERSION:
         yield f"The cluster has protocol {cluster.protocol}, but these rounds follow protocol {PROTOCOL_VERSION}."
 
     has_ledger = study.privacy.epsilon is not None and not task_type(study.task).runs_program
