@@ -453,6 +453,7 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         (
             "Model, MB",
             "Seconds per round",
+            "CPU seconds of a node",
             "Disk of a node, MB",
             "Of a site's program",
             "Memory of a node, MB",
@@ -463,6 +464,7 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             (
                 f"{mb:,}",
                 f"{{sizes[{mb} round_s]:.1f}}",
+                f"{{sizes[{mb} cpu_s]:.1f}}",
                 *(
                     f"{{sizes[{mb} {key}]:,.0f}}"
                     for key in ("node_disk_mb", "site_disk_mb", "peak_mb", "elections", "sites")

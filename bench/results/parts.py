@@ -204,7 +204,7 @@ def _sizes(output: Any) -> Results:
         values = {}
         if cost is not None and not cost["failure"]:
             values = cost | {"sites": min(cost["updates"])}
-        for key in ("round_s", "node_disk_mb", "site_disk_mb", "peak_mb", "elections", "sites"):
+        for key in ("round_s", "cpu_s", "node_disk_mb", "site_disk_mb", "peak_mb", "elections", "sites"):
             results[f"{mb} {key}"] = _optional(values.get(key))
     return results
 
