@@ -73,7 +73,8 @@ def store(chunks: Iterable[bytes | memoryview], size: int) -> Content:
         mapped = MappedFile(file.fileno(), length=0, access=mmap.ACCESS_READ)
         mapped.descriptor = os.dup(file.fileno())
         mapped.converted = {}
-    weakref.finalize(mapped, os.close, mapped.descriptor)
+    close = weakref.finalize(mapped, os.close, mapped.descriptor)
+    close.atexit = False  # other exit handlers may still load the model
     return mapped
 
 

@@ -299,22 +299,24 @@ class _LoopWork(Work):
                 cause = "the work has ended"
 
             # A program that was told to end may have submitted half-trained weights.
-            if self._was_told_to_end or self.kind == INITIAL_MODEL:
-                log.warning("%s: %s, so the result is dropped", _format_order(self.order), cause)
-            else:
-                self._keep(result)
+            may_keep = not self._was_told_to_end and self.kind != INITIAL_MODEL
+            if may_keep and self._keep(result):
                 text = "%s: %s, so the result is dropped, unless the node requests the same work again"
-                log.warning(text, _format_order(self.order), cause)
+            else:
+                text = "%s: %s, so the result is dropped"
+            log.warning(text, _format_order(self.order), cause)
             return False
 
-    def _keep(self, result: Result) -> None:
+    def _keep(self, result: Result) -> bool:
+        """Keep a result for a repeated order, and return whether the disk had room for it."""
         if isinstance(result.weights, EncodedWeights):  # the program will change its tensors
             try:
                 result = dataclasses.replace(result, weights=result.weights.copy())
             except OperatorError as error:
                 self._warn(f"a repeated round must be trained again: {error}")
-                return
+                return False
         self._loop.unsent = self.order, result
+        return True
 
     def _warn(self, text: str) -> None:
         self._loop.warn_once(self.study["name"], text)

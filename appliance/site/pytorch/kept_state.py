@@ -50,8 +50,9 @@ class KeptObjects:
     def decode(self, content: memoryview) -> Any:
         """Return the states for ``load``. Optimizers first release those that it replaces, which are large."""
         for each in self._objects:
-            if isinstance(each, Optimizer) and type(each).load_state_dict is Optimizer.load_state_dict:
-                each.state.clear()
+            optimizer = each.optimizer if type(each).__name__ == "AcceleratedOptimizer" else each
+            if isinstance(optimizer, Optimizer) and type(optimizer).load_state_dict is Optimizer.load_state_dict:
+                optimizer.state.clear()
         return decode_state(content)
 
     def load(self, states: list[Any]) -> None:

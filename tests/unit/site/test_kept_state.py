@@ -56,6 +56,22 @@ def test_restored_optimizer_and_scheduler_continue_exactly(tmp_path, name):
     assert train(range(7)) == train(range(3, 7), restores=True)
 
 
+@pytest.mark.slow
+def test_optimizer_that_accelerate_has_wrapped_releases_its_state_before_a_restore():
+    from accelerate import Accelerator  # noqa: PLC0415 - it is slow to import
+
+    layer = torch.nn.Linear(2, 2)
+    optimizer = Accelerator(cpu=True).prepare(torch.optim.AdamW(layer.parameters()))
+    layer(torch.ones(2)).sum().backward()
+    optimizer.step()
+    kept = KeptObjects([optimizer])
+
+    states = kept.decode(memoryview(b"".join(kept.encode())))
+    assert not optimizer.state
+    kept.load(states)
+    assert optimizer.state[layer.weight]["step"] == 1
+
+
 def test_dictionary_is_restored_in_place(tmp_path):
     shadow = torch.ones(2)
     variables = {"shadow": shadow, "step": 1}

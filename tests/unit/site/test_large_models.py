@@ -91,6 +91,17 @@ def test_tensors_of_many_loads_hold_no_further_files(restores_dtypes):
     assert all(tensor[-1] == 1 for tensor in held)
 
 
+@pytest.mark.slow
+def test_exit_handler_can_load_a_model():
+    script = f"""
+import atexit
+atexit.register(lambda: print(writable_copy(content)[-1]))
+from appliance.site.mapped_file import store, writable_copy
+content = store([b"a" * {LARGE * 4}], {LARGE * 4})
+"""
+    assert subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout == b"97\n"
+
+
 def directory_of(content):
     return Path(os.readlink(f"/proc/self/fd/{content.descriptor}")).parent
 
