@@ -74,6 +74,13 @@ HYPERPARAMETERS: dict[str, Bound] = {
         text=f"at most {MAX_EPOCHS_FACTOR} times {{}}",
         allows=lambda original, variant: variant <= MAX_EPOCHS_FACTOR * original,
     ),
+    # With fewer steps, fewer rows would decide an update.
+    "training.steps": Bound(
+        text=f"between 1 and {MAX_EPOCHS_FACTOR} times {{}}",
+        allows=lambda original, variant: original <= variant <= MAX_EPOCHS_FACTOR * original,
+    ),
+    "training.weight_decay": Bound(text="at most {}", allows=lambda original, variant: variant <= original),
+    "training.input_l1": Bound(text="at most {}", allows=lambda original, variant: variant <= original),
     # Any other larger size could leave a single row in an epoch's last batch.
     "training.batch_size": Bound(text="a multiple of {}", allows=lambda original, variant: variant % original == 0),
     "training.seed": _ANY,

@@ -286,6 +286,14 @@ class Training(Section, frozen=True):
 
     Attributes:
         proximal: FedProx's mu, the weight of the penalty on the distance to the base model. 0 is FedAvg.
+        steps: the number of mini-batches in a round, instead of ``epochs``. A small site repeats its samples, and a
+            large one uses a random subset.
+        weight_decay: each step shrinks the parameters by this fraction times the learning rate, as in AdamW.
+        adam_epsilon: added to the root of Adam's second moment; 1e-8 if unset. Gradients below it take smaller steps.
+        input_l1: after each step, the first layer's weights move towards 0 by this value times the learning rate. As in
+            the lasso, the weights of useless inputs stay at 0.
+        schedule: ``cosine`` lowers the learning rate from round to round, towards 0 after ``rounds.last``.
+        warmup_rounds: the learning rate rises linearly, and is reached in this round.
     """
 
     learning_rate: Positive = 1e-3
@@ -293,6 +301,18 @@ class Training(Section, frozen=True):
     batch_size: AtLeastOne = 64
     proximal: NonNegative = 0.0
     seed: AtLeastZero = 0
+    steps: Annotated[int, Meta(ge=1, le=1_000_000)] | UnsetType = UNSET
+    weight_decay: NonNegative | UnsetType = UNSET
+    adam_epsilon: Annotated[float, Meta(ge=1e-12, le=1)] | UnsetType = UNSET
+    input_l1: NonNegative | UnsetType = UNSET
+    schedule: Literal["cosine"] | UnsetType = UNSET
+    warmup_rounds: AtLeastOne | UnsetType = UNSET
+
+
+LOOP_KEYS: tuple[str, ...] = ("steps", "schedule", "warmup_rounds")
+"""The optional keys of ``Training`` that the built-in training loop applies, with any optimizer."""
+ADAM_KEYS: tuple[str, ...] = ("weight_decay", "adam_epsilon", "input_l1")
+"""The optional keys of ``Training`` that the built-in Adam applies."""
 
 
 class Machine(Section, frozen=True):

@@ -74,6 +74,13 @@ class Study(Section, frozen=True, dict=True):
         return not self.kind.sums_histograms
 
     @property
+    def min_rollback_gain(self) -> float:
+        """See ``StudyKind.min_rollback_gain``. The models of a warm-up are barely trained, as the first trees are."""
+        if self.training.warmup_rounds:
+            return BOOSTING.min_rollback_gain
+        return self.kind.min_rollback_gain
+
+    @property
     def has_private_trees(self) -> bool:
         """Whether the study has trees with differential privacy, of which each splits one feature at random."""
         return self.task.has_trees and self.privacy.epsilon is not None

@@ -101,6 +101,7 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
             "privacy.epsilon; remove this key"
         )
 
+    yield from _training_errors(study)
     yield from _metric_errors(rounds)
     yield from _aggregation_errors(study)
     yield from _encoding_errors(study)
@@ -114,6 +115,16 @@ def _unseen_rows_errors(study: Study) -> Iterator[str]:
             "rounds.rows: is not available with privacy.epsilon, because one row can decide whether many others are "
             "used; remove this key to evaluate on the validation split"
         )
+
+
+def _training_errors(study: Study) -> Iterator[str]:
+    training = study.training
+    if training.steps and training.epochs != 1:
+        yield "training.steps: replaces training.epochs; remove one of them"
+    if training.schedule and study.rounds.last is None:
+        yield "training.schedule: needs rounds.last, where the schedule ends; set it, or remove this key"
+    if training.weight_decay and training.weight_decay * training.learning_rate >= 1:
+        yield "training.weight_decay: each step would erase the weights; keep it far below 1 / training.learning_rate"
 
 
 def _aggregation_errors(study: Study) -> Iterator[str]:

@@ -4,12 +4,14 @@ import shlex
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import ADAM_KEYS, LOOP_KEYS
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import SCRIPT_ARGUMENTS_VERSION
 from appliance.task_types.program import Program
 from appliance.task_types.study_keys import KeyRule, KeyRules
 
 _NEEDS_READING = KeyRule(text="applies only if the script reads it", is_warning=False)
+_NEEDS_OWN_CODE = KeyRule(text='applies only if the script reads it from work.study["training"]; federate does not')
 _NEEDS_PENALTY = KeyRule(text="applies only if the script adds the penalty itself; otherwise this is not FedProx")
 _NEEDS_NOISE = KeyRule(text="applies only if the script adds the noise itself; the node adds none")
 _NEEDS_VERIFYING = KeyRule(
@@ -28,6 +30,8 @@ class Script(Program):
         rules = super().key_rules()
         for key in ("training.learning_rate", "training.epochs", "training.batch_size", "training.seed"):
             rules[key] += (_NEEDS_READING,)
+        for key in LOOP_KEYS + ADAM_KEYS:
+            rules[f"training.{key}"] += (_NEEDS_OWN_CODE,)
         rules["training.proximal"] += (_NEEDS_PENALTY,)
         rules["privacy.epsilon"] += (_NEEDS_NOISE,)
         rules["privacy.delta"] += (_NEEDS_NOISE,)

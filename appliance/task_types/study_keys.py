@@ -136,6 +136,12 @@ STUDY_KEYS: KeyRules = {
     "training.batch_size": ALWAYS_APPLIES,  # it also applies to evaluation
     "training.proximal": (NEEDS_TRAINING,),
     "training.seed": ALWAYS_APPLIES,  # it also seeds the frozen weights, which no initial model has
+    "training.steps": (NEEDS_TRAINING,),
+    "training.weight_decay": (NEEDS_TRAINING,),
+    "training.adam_epsilon": (NEEDS_TRAINING,),
+    "training.input_l1": (NEEDS_TRAINING,),
+    "training.schedule": (NEEDS_TRAINING,),
+    "training.warmup_rounds": (NEEDS_TRAINING,),
     "rounds.last": ALWAYS_APPLIES,
     "rounds.patience": (NEEDS_TRAINING, _NEEDS_MORE_ROUNDS),
     "rounds.quorum": (_BELOW_PRIVACY_MINIMUM,),

@@ -29,6 +29,9 @@ _NEEDS_COVERAGE = KeyRule(
     text="does not calibrate the interval with privacy.epsilon, where the sites do not report its coverage",
     holds=lambda study: study.privacy.epsilon is not None,
 )
+_NEEDS_NUMBERS = KeyRule(
+    text="has no effect without task.options.numbers", holds=lambda study: not study.task.options.get("numbers")
+)
 
 
 class TabularNetwork(Tabular):
@@ -38,7 +41,8 @@ class TabularNetwork(Tabular):
     widens_interval = True
 
     def key_rules(self) -> KeyRules:
-        rules = super().key_rules() | option_keys("hidden")
+        rules = super().key_rules() | option_keys("hidden", "initialization")
         rules["task.options.calibrate"] = (_NEEDS_COVERAGE,)
+        rules["task.options.numeric_bins"] = (_NEEDS_NUMBERS,)
         rules["delivery.compression"] = (NEEDS_TRAINING, _NEEDS_LARGE_LAYER)
         return rules

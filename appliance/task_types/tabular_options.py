@@ -117,6 +117,8 @@ class Options(Section, frozen=True):
         expect: the unit and the range of numeric columns. A value outside its range is missing.
         where, derived: the conditions on the study's rows, and its derived columns, as in an analysis; see ``cohort``.
         threshold: the probability from which the second of two classes is predicted. The default is the likelier class.
+        numeric_bins: a network also gets each number and its logarithm in this many linear pieces.
+        initialization: ``he`` gives the layers after a ReLU the weights of He et al. (2015), instead of PyTorch's.
     """
 
     label: str
@@ -141,6 +143,8 @@ class Options(Section, frozen=True):
     where: dict[str, Any] | UnsetType = UNSET
     derived: dict[str, Any] | UnsetType = UNSET
     threshold: Threshold | UnsetType = UNSET
+    numeric_bins: Annotated[int, Meta(ge=2, le=64)] | UnsetType = UNSET
+    initialization: Literal["he"] | UnsetType = UNSET
 
     @property
     def mixed_type_columns(self) -> list[str]:
@@ -170,6 +174,8 @@ class Options(Section, frozen=True):
     def layer_widths(self) -> list[int]:
         """The sizes of a network's encoded input, its hidden layers and its output."""
         numeric = 3 * len(self.numbers)  # the value, its logarithm, and whether it is missing
+        if self.numeric_bins:
+            numeric += 2 * self.numeric_bins * len(self.numbers)
         one_hot = sum(count - 1 for count in self.code_counts)
         outputs = len(self.classes) or 3  # regression has the mean and two quantiles
         return [numeric + one_hot, *self.hidden, outputs]
@@ -368,7 +374,7 @@ def _reject_duplicates(key: str, names: list[str], *, ignores_case: bool) -> Non
 def _find_model_error(options: Options, given: Mapping[str, object]) -> str:
     """Return why an option does not suit the type of model, or "". ``given`` has the options without defaults."""
     if options.model == "trees":
-        for key in ("hidden", "calibrate"):
+        for key in ("hidden", "calibrate", "numeric_bins", "initialization"):
             if key in given:
                 return f"{key}: has no effect on trees; remove it"
         return ""

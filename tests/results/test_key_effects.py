@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 
 from appliance.analysis.statistics.option_parsing import _Content as StatisticsOptions
 from appliance.common.ids import compute_digest
-from appliance.protocol.settings import Training
+from appliance.protocol.settings import ADAM_KEYS, LOOP_KEYS, Training
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import TreeSettings
 from appliance.study_setup.key_notices import find_key_notices
@@ -75,6 +75,12 @@ STUDY_CHANGES = [
     Change("training.batch_size", 16),
     Change("training.proximal", 10.0, given={"training.epochs": 2}),  # the first step has no penalty
     Change("training.seed", 1),
+    Change("training.steps", 9),
+    Change("training.weight_decay", 1.0),
+    Change("training.adam_epsilon", 0.01),
+    Change("training.input_l1", 0.5),
+    Change("training.schedule", "cosine"),
+    Change("training.warmup_rounds", 3),
     Change("rounds.last", 1),
     Change("rounds.better", "higher"),
     Change("rounds.validation_only", ["node2"], given=SUM),
@@ -110,6 +116,8 @@ TABULAR_CHANGES = [
     Change("task.options.categories", {"ward": ["p", "q"]}),
     Change("task.options.expect", {"a": {"from": 0}}),
     Change("task.options.hidden", [8]),
+    Change("task.options.numeric_bins", 4),
+    Change("task.options.initialization", "he"),
     Change("task.options.held_out", 0.4),
     Change("task.options.class_weights", [1, 5]),
     Change("task.options.range", [-1, 1]),
@@ -172,10 +180,11 @@ OPTIONS = {
     "images": ImageOptions,
     "statistics": StatisticsOptions,
 }
+BUILT_IN_KEYS = tuple(f"training.{name}" for name in ("proximal", *LOOP_KEYS, *ADAM_KEYS))
 IGNORED = {
     "trees": ("aggregation.attackers",),
-    "custom-fit": ("training.proximal",),
-    "script": ("training.batch_size", "training.proximal", "training.seed", "privacy.epsilon", "privacy.delta"),
+    "custom-fit": BUILT_IN_KEYS,
+    "script": (*BUILT_IN_KEYS, "training.batch_size", "training.seed", "privacy.epsilon", "privacy.delta"),
 }
 """The keys that these studies ignore, although their notice can't say "has no effect" of every such study."""
 KEYS_IN_CI = {

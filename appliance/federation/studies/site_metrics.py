@@ -197,7 +197,7 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             initial=self.untrained.get(site),
             max_drop=study.aggregation.most_drop,
             margin=margin,
-            min_gain=study.kind.min_rollback_gain,
+            min_gain=study.min_rollback_gain,
         )
         return gain, justifies_rollback
 

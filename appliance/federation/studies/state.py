@@ -483,7 +483,7 @@ class StudyState:
 
         if vote is None:
             return tracker.rollback_reason(
-                head, self.study.aggregation.most_drop, min_gain=self.study.kind.min_rollback_gain
+                head, self.study.aggregation.most_drop, min_gain=self.study.min_rollback_gain
             )
 
         if not vote.is_much_worse:

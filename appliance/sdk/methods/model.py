@@ -26,7 +26,10 @@ def table_model_facts(study: Study, options: Options) -> Iterator[Fact]:
             yield "Trees", f"{shape}, {settings}"
     else:
         yield "Type", _describe_network(options)
-        yield "Inputs", "each number and its logarithm, standardized over all sites; one-hot categories"
+        numbers = "each number and its logarithm, standardized over all sites"
+        if options.numeric_bins:
+            numbers += f", and in a piecewise-linear encoding with {options.numeric_bins} bins"
+        yield "Inputs", f"{numbers}; one-hot categories"
         missing = "a number is replaced by its mean, with an indicator; a category is all zeros"
 
     expectations = options.expect or {}
@@ -103,12 +106,25 @@ def _describe_rounds(study: Study) -> str:
 
 def _describe_local_training(study: Study) -> str:
     training = study.training
-    parts = [
-        f"learning rate {training.learning_rate:g}",
-        f"batch size {training.batch_size}",
-        f"epochs per round {training.epochs}",
-        f"seed {training.seed}",
-    ]
+    parts = [f"learning rate {training.learning_rate:g}"]
+    if training.warmup_rounds:
+        parts.append(f"linear warm-up until round {training.warmup_rounds}")
+    if training.schedule:
+        parts.append(f"{training.schedule} schedule")
+
+    parts.append(f"batch size {training.batch_size}")
+    if training.steps:
+        parts.append(f"steps per round {training.steps}")
+    else:
+        parts.append(f"epochs per round {training.epochs}")
+    parts.append(f"seed {training.seed}")
+
+    if training.weight_decay:
+        parts.append(f"decoupled weight decay {training.weight_decay:g}")
+    if training.input_l1:
+        parts.append(f"L1 shrinkage of the first layer {training.input_l1:g}")
+    if training.adam_epsilon:
+        parts.append(f"Adam's epsilon {training.adam_epsilon:g}")
     if training.proximal:
         parts.append(f"FedProx weight {training.proximal:g}")
     return ", ".join(parts)

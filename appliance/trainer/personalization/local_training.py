@@ -13,6 +13,7 @@ from appliance.aggregation.column_statistics import ColumnSums, with_statistics
 from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
 from appliance.common.ids import Digest, compute_digest
+from appliance.protocol.settings import Training
 from appliance.system.checksummed import Absent
 from appliance.system.files import read_if_exists, remove_durably, write_atomically
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, has_plain_logits, predict_logits
@@ -27,7 +28,7 @@ from appliance.trainer.training.checkpoint import (
     TrainingState,
 )
 from appliance.trainer.training.device import on_cpu
-from appliance.trainer.training.training_loop import TrainingLoop
+from appliance.trainer.training.training_loop import TrainingLoop, learning_rate_factor
 
 MAX_ROUNDS = 50
 """Limits local-only training to this many rounds after the warm-up, if the study has no round limit."""
@@ -48,8 +49,9 @@ def is_large(trainer: Trainer) -> bool:
     return trainer.trainable_network.total_bytes > LARGE_MODEL_BYTES
 
 
-def _warm_up_epochs(task: Task, epochs: int, rounds: int | None) -> int | None:
+def _warm_up_epochs(task: Task, settings: Training, rounds: int | None) -> int | None:
     """Return the number of epochs before the schedule first reaches half its maximum; None if it is always 0."""
+    epochs = settings.epochs
     searched_epochs = _SCHEDULE_EPOCHS
     if rounds:
         searched_epochs = min(searched_epochs, rounds * epochs)
@@ -59,7 +61,7 @@ def _warm_up_epochs(task: Task, epochs: int, rounds: int | None) -> int | None:
         finished_rounds, epoch_in_round = divmod(epoch, epochs)
         positions = [epoch_in_round + step / _SCHEDULE_STEPS for step in range(1, _SCHEDULE_STEPS + 1)]
         rate = max(task.schedule(finished_rounds + 1, position / epochs) for position in positions)
-        rates.append(rate)
+        rates.append(rate * learning_rate_factor(settings, finished_rounds + 1, rounds))
 
     peak = max(rates)
     if peak > 0:
@@ -72,7 +74,7 @@ def _plan_epochs(trainer: Trainer, rounds: int | None) -> tuple[int, int]:
     epochs = trainer.settings.epochs
     warm_up: int | None = 0
     if not trainer.task.has_own_loop:
-        warm_up = _warm_up_epochs(trainer.task, epochs, rounds)
+        warm_up = _warm_up_epochs(trainer.task, trainer.settings, rounds)
     if warm_up is None:
         return 0, 0
 
@@ -116,6 +118,7 @@ class LocalTraining:
         self._trainer = trainer
         self._is_large = is_large(trainer)
         self._has_plain_logits = has_plain_logits(trainer)
+        self._rounds = rounds
         self._warm_up, self._max_epochs = _plan_epochs(trainer, rounds)
 
         self._clock = clock
@@ -205,7 +208,7 @@ class LocalTraining:
         for first_epoch in range(finished_rounds * epochs, self._max_epochs, epochs):
             round_number = first_epoch // epochs + 1
             network.module.train()
-            loop = TrainingLoop(trainer.task, network, settings, round_number)
+            loop = TrainingLoop(trainer.task, network, settings, round_number, last_round=self._rounds)
             steps = self._start_round(loop, first_epoch)
 
             for epoch_in_round, fraction in steps:

@@ -116,7 +116,7 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
         min_noise = max(_MIN_NOISE_MULTIPLIER, sigma * math.sqrt(rounds))
     else:
         steps_per_epoch = max(1, round(train_size / training.batch_size))
-        steps = training.epochs * steps_per_epoch
+        steps = training.steps or training.epochs * steps_per_epoch
         sample_rate = min(1.0, training.batch_size / train_size)
         min_noise = _MIN_NOISE_MULTIPLIER
 

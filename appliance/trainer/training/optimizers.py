@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 Gradients = Sequence[Tensor | None]
 """One gradient per parameter; None for a parameter that the batch did not use."""
+DEFAULT_EPSILON = 1e-8
 
 
 class LocalOptimizer(Protocol):
@@ -32,18 +33,31 @@ class LocalOptimizer(Protocol):
 
 
 class Adam:
-    """Adam (Kingma and Ba 2015) with its standard defaults: betas 0.9 and 0.999, epsilon 1e-8, no weight decay.
+    """Adam (Kingma and Ba 2015) with betas 0.9 and 0.999, and decoupled weight decay (Loshchilov and Hutter 2019).
+
+    ``input_l1`` applies the lasso's proximal step, soft thresholding, to the first parameter.
 
     The two moment estimates take twice the memory of the parameters.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], learning_rate: float) -> None:
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        learning_rate: float,
+        *,
+        epsilon: float = DEFAULT_EPSILON,
+        weight_decay: float = 0.0,
+        input_l1: float = 0.0,
+    ) -> None:
         # Detached tensors share the parameters' storage, and autograd does not record in-place updates to them.
         self._parameters = [parameter.detach() for parameter in parameters]
         self._exp_avgs = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._exp_avg_sqs = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._step_counts = [torch.zeros((), device=parameter.device) for parameter in self._parameters]
         self._learning_rate = learning_rate
+        self._epsilon = epsilon
+        self._weight_decay = weight_decay
+        self._input_l1 = input_l1
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return each parameter's step count (``count.N``) and moment estimates (``first.N``, ``second.N``)."""
@@ -71,12 +85,21 @@ class Adam:
         for group in groups.values():
             self._step_group(group, lr_factor)
 
+        if self._input_l1 and gradients[0] is not None:
+            weights = self._parameters[0]
+            threshold = self._input_l1 * self._learning_rate * lr_factor
+            weights.sub_(weights.clamp(-threshold, threshold))
+
     def _step_group(self, gradients: Mapping[int, Tensor], lr_factor: float) -> None:
         """Update parameters of one device and dtype. ``gradients`` are keyed by the parameter's index."""
         parameters = [self._parameters[index] for index in gradients]
         exp_avgs = [self._exp_avgs[index] for index in gradients]
         exp_avg_sqs = [self._exp_avg_sqs[index] for index in gradients]
         step_counts = [self._step_counts[index] for index in gradients]
+
+        learning_rate = self._learning_rate * lr_factor
+        if self._weight_decay:
+            torch._foreach_mul_(parameters, 1 - learning_rate * self._weight_decay)
 
         torch._foreach_add_(step_counts, 1.0)
         torch._fused_adam_(
@@ -86,11 +109,11 @@ class Adam:
             exp_avg_sqs,
             [],  # max_exp_avg_sqs, which only AMSGrad uses
             step_counts,
-            lr=self._learning_rate * lr_factor,
+            lr=learning_rate,
             beta1=0.9,
             beta2=0.999,
             weight_decay=0.0,
-            eps=1e-8,
+            eps=self._epsilon,
             amsgrad=False,
             maximize=False,
         )

@@ -1,5 +1,6 @@
 """The local training loop of one round, with a reproducible batch order."""
 
+import math
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
@@ -9,7 +10,7 @@ from torch import Tensor
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_LOSS
-from appliance.protocol.settings import Training
+from appliance.protocol.settings import ADAM_KEYS, LOOP_KEYS, Training
 from appliance.trainer import released_names
 from appliance.trainer.datasets.sample_datasets import Batch, batch_to, split_indices
 from appliance.trainer.task import Task
@@ -18,7 +19,14 @@ from appliance.trainer.tensors.nested_tensors import CPU, Nested, is_stacked, se
 from appliance.trainer.tensors.seeding import derive_seed, seed_each
 from appliance.trainer.training.backward_pass import compute_gradients
 from appliance.trainer.training.checkpoint import StateView, TrainingState, restore_state, view_state
-from appliance.trainer.training.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
+from appliance.trainer.training.optimizers import (
+    DEFAULT_EPSILON,
+    Adam,
+    Gradients,
+    LocalOptimizer,
+    ProximalTerm,
+    TorchOptimizer,
+)
 from appliance.trainer.training.sample_checks import SampleChecker
 from appliance.trainer.training.shared_tensors import Network, is_finite
 
@@ -31,23 +39,33 @@ class TrainingLoop:
     """Trains a network in place. On the CPU, the same seed, data, base, round and threads give the same bits.
 
     Attributes:
-        num_batches: the number of mini-batches per epoch.
+        num_batches: the number of mini-batches per epoch. With ``training.steps``, the round counts as one epoch.
         with_gradient: the indices of the parameters that have had a gradient so far.
     """
 
-    def __init__(self, task: Task, network: Network, settings: Training, round_: int) -> None:
+    def __init__(
+        self, task: Task, network: Network, settings: Training, round_: int, *, last_round: int | None = None
+    ) -> None:
+        """``last_round`` is the study's, where ``training.schedule`` ends; None if there is none."""
         self._task = task
         self._network = network
         self._settings = settings
         self._round = round_
         self._device = network.parameters[0].device
+        self._round_factor = learning_rate_factor(settings, round_, last_round)
         all_indices = torch.arange(len(task.training))
-        self.num_batches = len(_mini_batches(all_indices, settings.batch_size))
+        self.num_batches = settings.steps or len(_mini_batches(all_indices, settings.batch_size))
 
         custom_optimizer = task.optimizer(network.parameters, settings)
         self._optimizer: LocalOptimizer
         if custom_optimizer is None:
-            self._optimizer = Adam(network.parameters, settings.learning_rate)
+            self._optimizer = Adam(
+                network.parameters,
+                settings.learning_rate,
+                epsilon=settings.adam_epsilon or DEFAULT_EPSILON,
+                weight_decay=settings.weight_decay or 0.0,
+                input_l1=settings.input_l1 or 0.0,
+            )
         else:
             self._optimizer = TorchOptimizer(custom_optimizer, network.parameters)
         self._proximal = ProximalTerm(network.parameters, settings.proximal)
@@ -108,8 +126,12 @@ class TrainingLoop:
         """Yield an epoch's shuffled mini-batches, omitting the first ``skip``."""
         dataset = self._task.training
         entropy = (self._settings.seed, self._round, epoch, self._task.shard)
-        order = np.random.default_rng(entropy).permutation(len(dataset))
-        mini_batches = _mini_batches(torch.from_numpy(order), self._settings.batch_size)
+        rng = np.random.default_rng(entropy)
+        if self._settings.steps:
+            mini_batches = _full_batches(len(dataset), self._settings.batch_size, self._settings.steps, rng)
+        else:
+            order = rng.permutation(len(dataset))
+            mini_batches = _mini_batches(torch.from_numpy(order), self._settings.batch_size)
         remaining = mini_batches[skip:]
 
         seed = derive_seed(*entropy) + skip
@@ -129,7 +151,7 @@ class TrainingLoop:
             gradients = list(gradients)
             _clip_grad_norm(gradients, max_grad_norm)
 
-        lr_factor = task.schedule(self._round, fraction)
+        lr_factor = self._round_factor * task.schedule(self._round, fraction)
         self._optimizer.step(gradients, lr_factor)
 
     def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:
@@ -231,6 +253,41 @@ class TrainingLoop:
         return [_match_layout(total, parameter) for total, parameter in zip(accumulated, parameters, strict=True)]
 
 
+def learning_rate_factor(settings: Training, round_: int, last_round: int | None) -> float:
+    """Return a round's multiplier from ``training.warmup_rounds`` and ``training.schedule``. It is never 0.
+
+    The cosine schedule is that of Loshchilov and Hutter (2017), without restarts. It needs a ``last_round``.
+    """
+    factor = 1.0
+    if settings.warmup_rounds:
+        factor = min(1.0, round_ / settings.warmup_rounds)
+    if settings.schedule and last_round:
+        finished_rounds = min(round_, last_round) - 1
+        factor *= (1 + math.cos(math.pi * finished_rounds / last_round)) / 2
+    return factor
+
+
+def describe_ignored_settings(task: Task, settings: Training) -> list[str]:
+    """Return a warning for each key of ``[training]`` that is set, but that the task's own code would have to apply."""
+    warnings = []
+    if task.has_own_loop and settings.proximal:
+        warnings.append("training.proximal: applies only if the task's fit adds the penalty itself")
+
+    if task.has_own_loop:
+        method = "fit"
+        keys = LOOP_KEYS + ADAM_KEYS
+    elif type(task).optimizer is not Task.optimizer:
+        method = "optimizer"
+        keys = ADAM_KEYS
+    else:
+        return warnings
+
+    for key in keys:
+        if getattr(settings, key):
+            warnings.append(f"training.{key}: applies only if the task's {method} reads it")
+    return warnings
+
+
 def describe_missing_gradients(network: Network, with_gradient: Container[int]) -> str:
     """Name the trainable parameters whose indices are not in ``with_gradient``; empty if there are none."""
     missing = {id(parameter) for index, parameter in enumerate(network.parameters) if index not in with_gradient}
@@ -254,6 +311,20 @@ def _mini_batches(indices: Tensor, size: int) -> list[Tensor]:
     if size > 1 and ends_with_single_sample:
         single_sample = batches.pop()
         batches[-1] = torch.cat([batches[-1], single_sample])
+    return batches
+
+
+def _full_batches(samples: int, size: int, count: int, rng: np.random.Generator) -> list[Tensor]:
+    """Return ``count`` batches of ``size`` indices, or of all ``samples`` if they are fewer.
+
+    The samples are shuffled again whenever the rest does not fill a batch, so no batch has a sample twice.
+    """
+    size = min(size, samples)
+    batches: list[Tensor] = []
+    while len(batches) < count:
+        batches_in_pass = min(samples // size, count - len(batches))
+        order = rng.choice(samples, batches_in_pass * size, replace=False)
+        batches += split_indices(torch.from_numpy(order), size)
     return batches
 
 

@@ -55,6 +55,8 @@ SPECIAL_VALUES = {
     "task.options.batch_norm": ["adaptive"],
     "task.options.model": [REMOVED],
     "task.options.reader": [2],
+    "task.options.initialization": ["he"],
+    "training.schedule": ["cosine"],
     "task.options.split.fallback": [False],
     "task.options.derived": [{"age": {"of": "weight", "transform": "log"}}],
 }
@@ -242,3 +244,12 @@ def test_private_study_needs_a_budget():
     assert find_budget_error(private, {"digits": Data()})
     assert not find_budget_error(private, {"digits": Data(epsilon=4.0)})
     assert not find_budget_error(study(COMMON), {"digits": Data()})
+
+
+@pytest.mark.parametrize(
+    ("key", "allowed", "refused"), [("steps", 32, 7), ("steps", 9, 33), ("weight_decay", 0, 0.2), ("input_l1", 0, 0.2)]
+)
+def test_optional_training_key_may_change_within_its_bound(key, allowed, refused):
+    original = changed(NETWORK, {"training.steps": 8, "training.weight_decay": 0.1, "training.input_l1": 0.1})
+    assert passes(original, {f"training.{key}": allowed})
+    assert not passes(original, {f"training.{key}": refused})

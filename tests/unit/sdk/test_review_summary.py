@@ -78,7 +78,8 @@ SHOWN = {
 ONLY_IN_SETTINGS = {
     "": "name trial",
     "task.": "packages files",
-    "training.": "learning_rate epochs batch_size proximal seed",
+    "training.": "learning_rate epochs batch_size proximal seed steps weight_decay adam_epsilon input_l1 schedule "
+    "warmup_rounds",
     "rounds.": "patience deadline_s interval_s watch better grace_s",
     "aggregation.": "strategy most_samples server_learning_rate momentum second_momentum tau",
     "delivery.": "mode compression",

@@ -34,14 +34,15 @@ def run(content, **inputs):
     return _open_session(content).run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0]
 
 
-@pytest.mark.ci_cases("classification")
+@pytest.mark.ci_cases("classification", "bins")
 @pytest.mark.parametrize(
     "task",
     [
         TabularTask(parse_options({**CODED_COLUMNS, "classes": ["no", "yes"]}), CODED_ROWS, CODED_ROWS, 0),
         RegressionTask(parse_options(CODED_COLUMNS), CODED_ROWS, CODED_ROWS, 0),
+        RegressionTask(parse_options({**CODED_COLUMNS, "numeric_bins": 8}), CODED_ROWS, CODED_ROWS, 0),
     ],
-    ids=["classification", "regression"],
+    ids=["classification", "regression", "bins"],
 )
 def test_tabular_model_predicts_rows_with_missing_values_and_contains_no_data_or_paths(task):
     network = Network(task, 0).module

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from appliance.federation.studies.site_metrics import RETAINED_REPORTS, SiteHistory, Vote
 from appliance.protocol.model_metadata import MAX_SAMPLES, Metrics, SiteReport
-from appliance.protocol.settings import Rounds
+from appliance.protocol.settings import Rounds, Training
 from appliance.protocol.study import Study
 
 STUDY = Study("s")
@@ -129,3 +129,12 @@ def test_voting_metrics_are_those_that_the_sites_can_compare(with_auroc: int, na
     metrics = [replace(BEST, auroc=0.9 if site < with_auroc else None) for site in range(3)]
     sites = history(*metrics).with_reports(2, reports(*metrics), 2)
     assert {metric.name for metric in sites.voting_metrics(Rounds(watch="auroc").monitored_metric, 2)} == names
+
+
+@pytest.mark.parametrize(("best_loss", "is_rolled_back"), [(0.68, False), (0.5, True)])
+def test_study_with_a_warm_up_is_rolled_back_only_after_a_clear_gain(best_loss, is_rolled_back) -> None:
+    study = Study("s", training=Training(warmup_rounds=4), rounds=Rounds(watch="loss"))
+    sites = history(*[replace(BEST, loss=best_loss)] * 3)
+    sites = sites.with_untrained(reports(*[replace(BEST, loss=0.69)] * 3))
+    vote = sites.vote(reports(*[replace(BEST, loss=0.7)] * 3), study, 3)
+    assert vote.is_much_worse == is_rolled_back

@@ -63,6 +63,14 @@ def test_encoder_standardizes_numbers_and_one_hot_encodes_categories(tmp_path: P
     assert torch.equal(towns[0], towns[3]), "case-insensitive"
 
 
+def test_bins_encode_the_way_from_the_mean_to_a_value() -> None:
+    encoder = Encoder(parse_options({"label": "y", "numbers": ["x"], "numeric_bins": 4}))
+    encoded = encoder(torch.tensor([[0.0], [0.75], [-2.25], [1e30], [torch.nan]]))
+    assert encoded.shape == (5, encoder.width)
+    assert encoded[:, 2:6].tolist() == [[0, 0, 0, 0], [0, 0, 0.5, 0], [-0.5, -1, 0, 0], [0, 0, 1, 1], [0, 0, 0, 0]]
+    assert encoded.abs().max() < 3
+
+
 def test_column_sums_of_subset_hide_exact_row_count(tmp_path: Path) -> None:
     task = make(write(tmp_path / "t.csv", 1000))
     whole, part = (Trainer(Training(), task, share_subset=subset).column_sums() for subset in (False, True))
