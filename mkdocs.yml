@@ -85,7 +85,7 @@ nav:
           - Studies: reference/studies.md
           - Approvals, proposals and variants: reference/approvals.md
           - Aggregation and simulation: reference/strategies.md
-          - Trees and regression: reference/tabular-models.md
+          - Tabular models: reference/tabular-models.md
           - Options of statistics: reference/analyses.md
       - Results of a study:
           - Metrics and intervals: reference/metrics.md

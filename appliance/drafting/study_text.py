@@ -18,16 +18,26 @@ from appliance.protocol.versioning import (
     SCHEMA_VERSION,
     SCRIPT_ARGUMENTS_VERSION,
     TABULAR_MODELS_VERSION,
+    TUNED_NETWORK_VERSION,
 )
 
 _WIDTH = 80
 _COMMENT_COLUMN = 26
 ROUNDS = 30
 PATIENCE = 5
+SCHEDULED_ROUNDS = 40
+SCHEDULED_PATIENCE = 10
 TREE_ROUNDS = 100
 TREE_PATIENCE = 8
 PRIVATE_ROUNDS = 10
 PRIVATE_TREE_ROUNDS = 33
+_OPTIONAL_TRAINING_NOTES = {
+    "warmup_rounds": "the learning rate rises until this round",
+    "schedule": "it falls towards 0 at the last round",
+    "adam_epsilon": "smaller gradients take smaller steps",
+    "weight_decay": "as in AdamW",
+    "input_l1": "keeps the weights of useless inputs at 0",
+}
 _SUM_NOTE = (
     "Secure aggregation hides an update within one sum; against a member that compares sums, only epsilon protects."
 )
@@ -56,6 +66,10 @@ class Target:
     @property
     def has_protocol_4(self) -> bool:
         return self.protocol >= DATASET_RULES_VERSION
+
+    @property
+    def has_protocol_6(self) -> bool:
+        return self.protocol >= TUNED_NETWORK_VERSION
 
 
 def comment(text: str) -> str:
@@ -123,6 +137,25 @@ def render(
     return text + render_privacy(target, has_norms=not has_trees, is_binary=is_binary)
 
 
+def render_scheduled(
+    name: str, task: str, training: Training, watch: str, target: Target, *, momentum: float, is_binary: bool
+) -> str:
+    """Like ``render``, for a network with a schedule and server momentum."""
+    parts = [
+        render_head(name, target),
+        task,
+        _render_training(training),
+        "\n[aggregation]\n",
+        pair("strategy", "fedavgm", "FedAvg with server momentum"),
+        pair("momentum", momentum),
+        _render_stopping(SCHEDULED_ROUNDS, watch, SCHEDULED_PATIENCE),
+        _render_timing(target, has_trees=False),
+        "\n[privacy]\n",
+        render_privacy(target, has_norms=True, is_binary=is_binary),
+    ]
+    return "".join(parts)
+
+
 def render_computed_layer(name: str, task: str, training: Training, target: Target, *, is_binary: bool) -> str:
     """Like ``render``, for a study that ends once it has computed its last layer."""
     parts = [
@@ -176,12 +209,15 @@ def render_private(name: str, task: str, training: Training | None, epsilon: flo
 def _render_rounds(watch: str, target: Target, *, has_trees: bool) -> str:
     last = TREE_ROUNDS if has_trees else ROUNDS
     patience = TREE_PATIENCE if has_trees else PATIENCE
+    return _render_stopping(last, watch, patience) + _render_timing(target, has_trees=has_trees)
+
+
+def _render_stopping(last: int, watch: str, patience: int) -> str:
     parts = [
         "\n[rounds]\n",
         pair("last", last, "the maximum number of rounds"),
         pair("watch", watch, "the metric that selects the best model"),
         pair("patience", patience, "early stopping: rounds without a better model"),
-        _render_timing(target, has_trees=has_trees),
     ]
     return "".join(parts)
 
@@ -253,14 +289,18 @@ def render_head(name: str, target: Target) -> str:
 
 
 def _render_training(training: Training) -> str:
-    return "".join(
-        [
-            "\n[training]\n",
-            pair("epochs", training.epochs, "local epochs in each round"),
-            pair("batch_size", training.batch_size),
-            pair("learning_rate", training.learning_rate),
-        ]
-    )
+    text = "\n[training]\n"
+    if training.steps:
+        text += pair("steps", training.steps, "mini-batches in each round, at every site")
+    else:
+        text += pair("epochs", training.epochs, "local epochs in each round")
+    text += pair("batch_size", training.batch_size)
+    text += pair("learning_rate", training.learning_rate)
+
+    for key, note in _OPTIONAL_TRAINING_NOTES.items():
+        if value := getattr(training, key):
+            text += pair(key, value, note)
+    return text
 
 
 def render_privacy(target: Target, *, has_norms: bool, is_binary: bool = False) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import msgspec
+from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import MAX_COLUMNS
 from appliance.common.errors import OperatorError
@@ -16,7 +17,7 @@ from appliance.drafting.feature_choice import FeatureChoices
 from appliance.drafting.label import Label
 from appliance.drafting.site_differences import absence_warnings, code_warnings, type_warnings
 from appliance.drafting.split_choice import SplitChoices, SplitDraft
-from appliance.drafting.study_text import Target, comment, pair, render, render_private, render_table
+from appliance.drafting.study_text import Target, comment, pair, render, render_private, render_scheduled, render_table
 from appliance.protocol.settings import Training
 from appliance.protocol.study_validation import MAX_STUDY_BYTES
 
@@ -36,8 +37,34 @@ _TRAINING_BY_ROWS = (
     (10_000, Training(learning_rate=0.002, epochs=2, batch_size=32)),
     (100_000, Training(learning_rate=0.002, epochs=1, batch_size=64)),
 )
-"""The settings for tables below each size, so that a round has enough steps. Coarse, because all members read them."""
+"""Before protocol 6, the settings for tables below each size. Coarse, because all members read them."""
 _LARGE_TABLE_TRAINING = Training(batch_size=256)
+_SCHEDULED_TRAINING = Training(
+    learning_rate=0.02,
+    batch_size=128,
+    steps=8,
+    weight_decay=0.05,
+    adam_epsilon=0.015,
+    input_l1=0.015,
+    schedule="cosine",
+    warmup_rounds=8,
+)
+_SCHEDULED_BY_TOTAL_ROWS = (
+    (1200, replace(_SCHEDULED_TRAINING, learning_rate=0.006, input_l1=0.04)),
+    (2500, replace(_SCHEDULED_TRAINING, learning_rate=0.012, input_l1=0.025)),
+)
+"""The settings if all sites together have fewer rows than each size. So few rows are soon overfitted."""
+_SCHEDULED_BY_SITE_ROWS = (
+    (100_000, replace(_SCHEDULED_TRAINING, learning_rate=0.007, batch_size=1024, steps=64, input_l1=0.002)),
+    (4000, replace(_SCHEDULED_TRAINING, learning_rate=0.01, batch_size=256, steps=32, input_l1=0.005)),
+)
+"""The settings if a site has at least each number of rows."""
+_SERVER_MOMENTUM = 0.7
+_NUMERIC_BINS = 8
+_MAX_BINNED_COLUMNS = 200
+"""Bins multiply the weights for each numeric column by six. At this limit, the first layer has 1 MB."""
+_WIDE_TABLE_COLUMNS = 100
+"""Beyond this many numeric columns, the learning rate falls: the steps of correlated inputs' weights add up."""
 _PRIVATE_BATCH_SIZES = ((3000, 128), (30_000, 512), (300_000, 2048))
 """The batch size for tables below each size. Each step of DP-SGD adds noise, so a round has few steps."""
 _LARGE_PRIVATE_BATCH_SIZE = 8192
@@ -108,9 +135,25 @@ class TabularPlan:
             training = None if self.has_trees else _choose_private_training(self.rows)
             return render_private(name, task, training, self.epsilon, target)
 
+        is_binary = len(self.label.classes) == _BINARY
+        watch = _choose_metric(self, target)
+        if self.has_schedule(target):
+            scheduled = _choose_scheduled_training(self, target)
+            return render_scheduled(
+                name, task, scheduled, watch, target, momentum=_SERVER_MOMENTUM, is_binary=is_binary
+            )
+
         training = None if self.has_trees else _choose_training(self.rows)
-        watch = "loss" if self.has_budget else _choose_metric(self.label, has_trees=self.has_trees)
-        return render(name, task, training, watch, target, is_binary=len(self.label.classes) == _BINARY)
+        return render(name, task, training, watch, target, is_binary=is_binary)
+
+    def has_schedule(self, target: Target) -> bool:
+        """Return whether the model is a network with the options of protocol 6, which are not tuned for DP-SGD."""
+        needs_epsilon = self.epsilon is not None or self.has_budget
+        return target.has_protocol_6 and not self.has_trees and not needs_epsilon
+
+    @property
+    def numeric_columns(self) -> int:
+        return len(select_kinds(self.columns, *_NUMERIC))
 
     def _validate(self, target: Target) -> None:
         label = self.label
@@ -164,15 +207,38 @@ def _choose_training(rows: int) -> Training:
     return _LARGE_TABLE_TRAINING
 
 
+def _choose_scheduled_training(plan: TabularPlan, target: Target) -> Training:
+    training = _scheduled_training_for(plan.rows, target.members)
+    if plan.numeric_columns <= _WIDE_TABLE_COLUMNS:
+        return training
+
+    rate_limit = _SCHEDULED_TRAINING.learning_rate * _WIDE_TABLE_COLUMNS / plan.numeric_columns
+    return replace(training, learning_rate=min(training.learning_rate, round(rate_limit, 3)))
+
+
+def _scheduled_training_for(rows: int, sites: int) -> Training:
+    for limit, training in _SCHEDULED_BY_TOTAL_ROWS:
+        if rows * sites < limit:
+            return training
+    for minimum, training in _SCHEDULED_BY_SITE_ROWS:
+        if rows >= minimum:
+            return training
+    return _SCHEDULED_TRAINING
+
+
 def _choose_private_training(rows: int) -> Training:
     fitting_sizes = (size for limit, size in _PRIVATE_BATCH_SIZES if rows < limit)
     return Training(learning_rate=0.01, epochs=3, batch_size=next(fitting_sizes, _LARGE_PRIVATE_BATCH_SIZE))
 
 
-def _choose_metric(label: Label, *, has_trees: bool) -> str:
-    if not label.classes:
+def _choose_metric(plan: TabularPlan, target: Target) -> str:
+    if plan.has_budget:
+        return "loss"
+    if not plan.label.classes:
         return "R2"
-    return "loss" if has_trees else "auroc"
+    if plan.has_trees or plan.has_schedule(target):
+        return "loss"
+    return "auroc"
 
 
 def _describe_model(plan: TabularPlan, target: Target) -> str:
@@ -337,6 +403,11 @@ def _render_model(plan: TabularPlan, target: Target, *, has_lists: bool) -> Iter
     else:
         hidden: list[Value] = [32] if is_private else [64, 32]  # every weight gets noise
         yield pair("hidden", hidden, "the sizes of the hidden layers")
+
+    if plan.has_schedule(target):
+        yield pair("initialization", "he", "of the layers after the first")
+        if 0 < plan.numeric_columns <= _MAX_BINNED_COLUMNS:
+            yield pair("numeric_bins", _NUMERIC_BINS, "linear pieces for each number and its logarithm")
 
     if target.has_protocol_3:
         yield pair("reader", 2, "the version of the rules for reading tables")

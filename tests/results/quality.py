@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from sklearn.metrics import d2_log_loss_score, roc_auc_score
 
 from appliance.cli.main import main as cli
+from appliance.drafting.study_text import Target
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.study import Study
 from appliance.study_setup.study_file import load_study, render_study
@@ -47,6 +48,15 @@ def loans() -> Tables:
 
 
 @functools.cache
+def churn() -> Tables:
+    """5,000 artificial customers, at five sites by their state. The label depends on thresholds in a few columns."""
+    table = public_tables.load("modeldata/mlc_churn").rename(columns={"churn": LABEL})
+    training = table.sample(frac=0.75, random_state=0)
+    sites = public_tables.assign_sites(training["state"], np.random.default_rng(0))
+    return [rows for _, rows in training.groupby(sites)], table.drop(training.index)
+
+
+@functools.cache
 def flights() -> Tables:
     """Flights from New York in 2013, with a site for each airport. The label is an arrival over two hours late.
 
@@ -63,7 +73,8 @@ def flights() -> Tables:
 
 def measure(model: str, folder: Path, seed: int = 0) -> dict[str, float]:
     """Return the AUROC on the test rows, and D²: the share of a constant prediction's log loss that the model saves."""
-    sites, test = flights() if model == "private" else loans()
+    read_tables = {"trees": loans, "network": churn, "private": flights}[model]
+    sites, test = read_tables()
     files = [folder / f"site{number}.csv" for number in range(len(sites))]
     for file, rows in zip(files, sites, strict=True):
         rows.to_csv(file, index=False)
@@ -86,7 +97,9 @@ def _run(*arguments: str) -> None:
 
 def _generate_study(model: str, table: Path, seed: int) -> Study:
     kind = "trees" if model == "trees" else "network"
-    _run("study", "new", "draft", "--label", LABEL, "--data", table.name, "--model", kind, "--yes")
+    # The options of protocol 6 are not tuned for DP-SGD.
+    with mock.patch.object(Target, "has_protocol_6", model != "private"):
+        _run("study", "new", "draft", "--label", LABEL, "--data", table.name, "--model", kind, "--yes")
     study = load_study(Path("draft.toml"))
     if model != "trees":
         study = replace(study, training=replace(study.training, seed=seed))

@@ -16,8 +16,10 @@ from msgspec.structs import replace
 from appliance.cli.main import main
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.versioning import required_features
 from appliance.sdk.client import NodeApi
 from appliance.study_setup.study_file import load_study
+from appliance.task_types.registry import task_type
 from tests.unit.node.api.fake import STATUS
 
 ROWS = 200
@@ -121,7 +123,7 @@ def test_column_is_inferred_or_left_out_by_name(name, values, expected):
 def test_label_gives_classes_with_the_positive_last_or_regression(labels, options, classes):
     write_table({"y": [*labels] * (ROWS // len(labels))})
     assert new(*options)[0].get("classes") == classes
-    assert load_study(Path("s.toml")).rounds.watch == ("auroc" if classes else "R2")
+    assert load_study(Path("s.toml")).rounds.watch == ("loss" if classes else "R2")
 
 
 @pytest.mark.parametrize(
@@ -393,3 +395,25 @@ def test_sites_must_be_members_and_decide_the_exchange():
     assert run(*new, "node1").exit_code == 0
     privacy = load_study(Path("s.toml")).privacy
     assert (privacy.sites, privacy.exchange) == (("node0", "node1"), "sealed")
+
+
+@pytest.mark.parametrize(
+    ("protocol", "options", "is_new"), [(6, (), True), (5, (), False), (6, ("--epsilon=3",), False)]
+)
+def test_network_has_a_schedule_only_with_protocol_6_and_without_epsilon(protocol, options, is_new):
+    write_table({})
+    make_cluster(protocol=protocol)
+    run("study", "new", "s", "--label", "y", *options, *CONFIG)
+
+    study = load_study(Path("s.toml"))
+    task_features = task_type(study.task).protocol_features()
+    assert (6 in required_features(study).values()) == is_new
+    assert (6 in task_features.values()) == is_new
+    assert (study.aggregation.strategy == "fedavgm") == is_new
+
+
+def test_wide_table_gets_no_bins_and_a_lower_learning_rate():
+    write_table({f"x{number}": draw(lambda rng: round(rng.random(), 3), seed=number) for number in range(500)})
+    options, _ = new()
+    assert "numeric_bins" not in options
+    assert load_study(Path("s.toml")).training.learning_rate == 0.004
