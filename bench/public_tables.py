@@ -65,25 +65,25 @@ def load(source):
     return frame.iloc[::3] if source == "ggplot2/diamonds" else frame
 
 
-def assign_sites(column, rng):
+def assign_sites(column, rng, shares=SHARES):
     """Give each value of a category to one site. Order a number by its rank plus as much noise, and cut it."""
     if pd.api.types.is_numeric_dtype(column):
         rank = column.rank(na_option="top")
-        return np.searchsorted(SHARES.cumsum()[:-1], (rank + rank.std() * rng.normal(size=len(rank))).rank(pct=True))
-    if column.nunique() <= len(SHARES):
+        return np.searchsorted(shares.cumsum()[:-1], (rank + rank.std() * rng.normal(size=len(rank))).rank(pct=True))
+    if column.nunique() <= len(shares):
         return pd.factorize(column)[0]
-    room, sites = SHARES * len(column), {}
+    room, sites = shares * len(column), {}
     for value, count in column.value_counts().items():
         sites[value] = room.argmax()
         room[sites[value]] -= count
     return column.map(sites).to_numpy()
 
 
-def write(name, seed, folder):
+def write(name, seed, folder, shares=SHARES):
     """Write each site's file, the largest first, and a quarter of its rows as its test file. Return both lists."""
-    source, _, column = TABLES[name]
+    source, _, column = (TABLES | FURTHER)[name]
     frame, rng = load(source), np.random.default_rng(seed)
-    site = assign_sites(frame.pop(column) if name == "heart" else frame[column], rng)
+    site = assign_sites(frame.pop(column) if name == "heart" else frame[column], rng, shares)
     is_test, files = rng.random(len(frame)) < 0.25, ([], [])
     for index, each in enumerate(pd.Series(site).value_counts().index):
         for paths, stem, rows in zip(files, ("site", "test"), (~is_test, is_test), strict=True):

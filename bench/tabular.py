@@ -10,6 +10,7 @@ import contextlib
 import json
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import joblib
@@ -31,14 +32,24 @@ from appliance.trainer.tabular.task import tabular
 from bench import public_tables
 from bench.arguments import at_least
 
+ALL_TABLES = public_tables.TABLES | public_tables.FURTHER
+
 
 def main():
     """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tables", nargs="+", choices=public_tables.TABLES, default=[*public_tables.TABLES])
+    parser.add_argument("--tables", nargs="+", choices=ALL_TABLES, default=[*public_tables.TABLES])
     parser.add_argument(
         "--nine", dest="tables", action="store_const", const=[*public_tables.MAIN], help="only the first nine tables"
     )
+    parser.add_argument(
+        "--further",
+        dest="tables",
+        action="store_const",
+        const=[*public_tables.FURTHER],
+        help="only the tables that chose no setting",
+    )
+    parser.add_argument("--sites", type=at_least(3), help="this many sites of equal size, instead of five uneven ones")
     parser.add_argument("--model", choices=["trees", "network"], default="trees")
     parser.add_argument("--splits", type=at_least(1), default=3)
     arguments, report = parser.parse_args(), {}
@@ -46,7 +57,7 @@ def main():
         runs = []
         for seed in range(arguments.splits):
             with tempfile.TemporaryDirectory() as folder:
-                runs.append(measure(name, seed, arguments.model, Path(folder)))
+                runs.append(measure(name, seed, arguments.model, Path(folder), arguments.sites))
         means = {key: np.mean([run[key] for run in runs], axis=0) for key in runs[0]}
         sites = means.pop("sites")
         report[name] = {
@@ -58,6 +69,10 @@ def main():
     if report.keys() >= public_tables.MAIN.keys():
         nine = pd.DataFrame([report[name] for name in public_tables.MAIN])
         report["nine"] = nine[["global", "alone"]].mean().to_dict() | nine[["worse", "sites"]].sum().to_dict()
+    if report.keys() >= public_tables.FURTHER.keys():
+        further = pd.DataFrame([report[name] for name in public_tables.FURTHER])
+        report["further"] = further[["global", "alone"]].median().to_dict()
+        report["further"]["better"] = int((further["global"] < further["alone"]).sum())
     print(json.dumps(report, indent=2))
 
 
@@ -86,14 +101,17 @@ def reference_options(drafted, files):
     return {**drafted, "numbers": numbers, "categories": categories}
 
 
-def measure(name, seed, model, folder):
+def measure(name, seed, model, folder, num_sites=None):
     """Return the losses in percent above pooled LightGBM, and each site's loss minus that of its own LightGBM."""
-    files, test_files = public_tables.write(name, seed, folder)
-    study = generate_study(files[0], public_tables.TABLES[name][1], model)
+    shares = np.full(num_sites, 1 / num_sites) if num_sites else public_tables.SHARES
+    files, test_files = public_tables.write(name, seed, folder, shares)
+    study = generate_study(files[0], ALL_TABLES[name][1], model)
     options, sites = parse_options(study.task.options), [Data("table", file) for file in files]
     with joblib.parallel_config(backend="sequential"):
+        start = time.process_time()
         simulation = Simulation(study, sites, folder)
         rounds = len([*simulation.run(study.rounds.last, study.aggregation)]) - 1
+        cpu_s = time.process_time() - start
         best = recalibrate(simulation.best_model, simulation.evaluate(simulation.best_model))
     reference = reference_options(study.task.options, files)
     tests = [read_dataset(file, parse_options(reference), ColumnMapping(sites[0])) for file in test_files]
@@ -112,6 +130,7 @@ def measure(name, seed, model, folder):
         "alone": 100 * (loss(all_labels, np.concatenate(alone)) / pooled - 1),
         "sites": [loss(y, a) - loss(y, b) for y, a, b in zip(labels, ours, alone, strict=True)],
         "rounds": rounds,
+        "cpu_s": cpu_s,
         "rollbacks": len(simulation.events.rollbacks),
         "unused columns": tests[0].features.shape[1] - len({*options.numbers, *options.categories}),
     }
