@@ -223,6 +223,8 @@ def _restrict(options: Options, features: set[str]) -> Options:
     numbers = tuple(sorted(features.intersection(options.numbers)))
     categories = {name: encoding for name, encoding in options.categories.items() if name in features}
     restricted = replace(options, numbers=numbers, categories=categories)
+    if not numbers:
+        restricted = replace(restricted, numeric_bins=UNSET)
 
     cohort = restricted.cohort
     read_columns = {options.label, *features, *cohort.numbers}

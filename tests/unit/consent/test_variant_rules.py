@@ -253,3 +253,9 @@ def test_optional_training_key_may_change_within_its_bound(key, allowed, refused
     original = changed(NETWORK, {"training.steps": 8, "training.weight_decay": 0.1, "training.input_l1": 0.1})
     assert passes(original, {f"training.{key}": allowed})
     assert not passes(original, {f"training.{key}": refused})
+
+
+def test_variant_without_numbers_needs_no_bins():
+    original = tabular(classes=["0", "1"], numeric_bins=8)
+    assert passes(original, {"task.options.numbers": REMOVED, "task.options.numeric_bins": REMOVED})
+    assert not passes(original, {"task.options.numeric_bins": REMOVED})
