@@ -14,7 +14,7 @@ pytestmark = pytest.mark.timeout(600)
 
 SPREAD = {
     "trees": {"auroc": (0.8329, 0.0017), "d2": (0.2593, 0.0029)},
-    "network": {"auroc": (0.8309, 0.0036), "d2": (0.2545, 0.0079)},
+    "network": {"auroc": (0.9178, 0.0013), "d2": (0.5921, 0.0082)},  # eight seeds
     "private": {"auroc": (0.9923, 0.0018), "d2": (0.6394, 0.0362)},
 }
 """The mean and standard deviation over ten seeds, from ``python -m tests.results.quality``."""
