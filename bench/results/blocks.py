@@ -6,7 +6,7 @@ from typing import get_args
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import StrategyName
 from bench.peers import flower, flower_legacy, servers
-from bench.public_tables import FLOWER_TABLES, MAIN, REGRESSIONS, TABLES
+from bench.public_tables import FLOWER_TABLES, FURTHER, MAIN, REGRESSIONS, TABLES
 from bench.results.parts import SKEWED_ROUNDS
 from bench.round_cost import SIZES_MB
 
@@ -129,6 +129,23 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for name in dict.fromkeys((*MAIN, "nine", *TABLES))
         ),
     ),
+    "network_further": _table(
+        ("Loss above pooled LightGBM, %", "Network", "Alone"),
+        (
+            (
+                "**median**" if name == "further" else name,
+                f"{{network_further[{name} global]:.1f}}",
+                f"{{network_further[{name} alone]:.1f}}",
+            )
+            for name in (*FURTHER, "further")
+        ),
+    ),
+    "network_sites": """
+| `churn` at 40 sites | Network | Alone |
+|---|---|---|
+| Loss above pooled LightGBM, % | {network_sites[churn global]:.1f} | {network_sites[churn alone]:.1f} |
+| Rollbacks | {network_sites[churn rollbacks]:.0f} | |
+""",
     "reading": _table(
         ("", "0.6", "0.5"),
         (
