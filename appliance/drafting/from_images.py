@@ -100,6 +100,7 @@ class _Images:
         classes: the class names, in the study's order.
         max_site_images: the largest number of images that a site has in one directory; at least 1.
         admitted_fraction: about how many of the images are in a class that their site may sum.
+        rare_classes: the classes that have images, but that no site may sum.
         report: the report's lines about each directory.
         group: the user's choice, or else what names the patients in all tables of labels, or None.
     """
@@ -108,6 +109,7 @@ class _Images:
     classes: list[str]
     max_site_images: int
     admitted_fraction: float
+    rare_classes: list[str]
     report: list[tuple[str, str]]
     warnings: list[str]
     group: str | None
@@ -152,6 +154,7 @@ def draft_from_images(
         report.append(("model", _describe_model(choices)))
         if computes_layer:
             report.append(("last layer", "computed from sums, which disclose more than training"))
+            warnings += _rare_class_warnings(images.rare_classes)
         elif choices.weights:
             report.append(("last layer", f"trained, because {obstacle}"))
 
@@ -242,7 +245,7 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     total_counts = Counter[str]()
     max_site_images = 1
     listed_images = 0
-    admitted_images = 0
+    admitted_counts = Counter[str]()
     for data, listing in listings:
         root = listing.root
         counts = Counter(image.class_name for image in listing.images)
@@ -263,7 +266,9 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
         paths += [root / image.file for image in listing.images]
         if root != data.held_out:
             listed_images += len(listing.images)
-            admitted_images += _count_admitted(data, listing, group)
+            admitted = _find_admitted(data, listing, group)
+            for name, index in zip(admitted, class_indices(admitted, classes), strict=True):
+                admitted_counts[classes[index]] += counts[name]
 
     if not classes:
         raise OperatorError("no image has a label; choose another column with --label")
@@ -280,15 +285,16 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
         paths=paths,
         classes=classes,
         max_site_images=max_site_images,
-        admitted_fraction=admitted_images / max(1, listed_images),
+        admitted_fraction=admitted_counts.total() / max(1, listed_images),
+        rare_classes=[name for name in classes if total_counts[name] and not admitted_counts[name]],
         report=report,
         warnings=warnings,
         group=group,
     )
 
 
-def _count_admitted(data: Data, listing: Listing, group: str | None) -> int:
-    """Estimate how many of a directory's images are in classes with enough training persons for a sum."""
+def _find_admitted(data: Data, listing: Listing, group: str | None) -> list[str]:
+    """Estimate which of a directory's classes have enough training persons for a sum."""
     persons = defaultdict[str, set[str]](set)
     for image in listing.images:
         person = image.person or image.group
@@ -298,7 +304,7 @@ def _count_admitted(data: Data, listing: Listing, group: str | None) -> int:
         persons[image.class_name].add(person or image.file)
 
     training_fraction = (1 if data.held_out else 1 - _HELD_OUT) / data.shards
-    return sum(len(persons[image.class_name]) * training_fraction >= MIN_ROWS for image in listing.images)
+    return [name for name in persons if len(persons[name]) * training_fraction >= MIN_ROWS]
 
 
 def _find_lda_obstacle(choices: ImageChoices, images: _Images, sites: Sequence[Data], target: Target) -> str:
@@ -311,9 +317,20 @@ def _find_lda_obstacle(choices: ImageChoices, images: _Images, sites: Sequence[D
         return "the dataset has a privacy budget"
     if not has_linear_last_layer(choices.architecture or DEFAULT_ARCHITECTURE):
         return "it is not a linear layer with a bias"
-    if images.admitted_fraction < _MIN_ADMITTED_FRACTION:
-        return f"many classes have fewer than {MIN_ROWS} training images or persons at a site"
+    remaining_classes = len(images.classes) - len(images.rare_classes)
+    if images.admitted_fraction < _MIN_ADMITTED_FRACTION or remaining_classes < 2:
+        return f"too many classes have fewer than {MIN_ROWS} training images or persons at a site"
     return ""
+
+
+def _rare_class_warnings(classes: Sequence[str]) -> list[str]:
+    if not classes:
+        return []
+    return [
+        f"no directory here has {MIN_ROWS} training images or persons of {format_examples(classes)}. Unless another "
+        "site has, the computed last layer never predicts such a class, and only fine-tuning can learn it. Add images "
+        "if you need it."
+    ]
 
 
 def _choose_batch_norm(choices: ImageChoices, target: Target) -> BatchNormMode | None:

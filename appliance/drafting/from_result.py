@@ -12,7 +12,7 @@ from appliance.common.ids import DataName, NodeName, StudyName
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import with_bundle
 from appliance.drafting.study_text import comment
-from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import IMAGE_TASK, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.versioning import FEATURE_VERSIONS, STUDY_SITES_VERSION
 from appliance.readiness.start import StartCheck
@@ -54,7 +54,7 @@ def draft_evaluation(
 
     obstacle = _find_obstacle(trained, cluster.protocol)
     task = replace(trained.task, data=_validate_dataset(dataset or trained.task.data))
-    task = _without_tree_settings(task)
+    task = _without_training_options(task)
     cohort_report: list[tuple[str, str]] = []
     if where:
         task, cohort_report = _narrow_cohort(task, where, obstacle)
@@ -90,12 +90,15 @@ def draft_evaluation(
     return with_bundle(draft, files, source=None, omitted=[])
 
 
-def _without_tree_settings(task: TaskSettings) -> TaskSettings:
-    """Remove the settings of trees, which only affect training, unless they have constraints to verify."""
-    if not task_type(task).has_feature_columns or parse_options(task.options).monotone:
-        return task
+def _without_training_options(task: TaskSettings) -> TaskSettings:
+    """Remove the options that only affect training. Trees keep theirs if they have constraints to verify."""
+    removed: tuple[str, ...] = ()
+    if task.name == IMAGE_TASK:
+        removed = ("last_layer", "batch_norm", "augment")
+    elif task_type(task).has_feature_columns and not parse_options(task.options).monotone:
+        removed = ("trees",)
 
-    options = {key: value for key, value in task.options.items() if key != "trees"}
+    options = {key: value for key, value in task.options.items() if key not in removed}
     return replace(task, options=options)
 
 

@@ -166,6 +166,7 @@ def render_computed_layer(name: str, task: str, training: Training, target: Targ
         "\n[rounds]\n",
         pair("last", LDA_ROUNDS, "these compute the last layer; any more train it"),
         pair("watch", "loss", "the metric that selects the best model"),
+        pair("quorum", target.members, "waits for all; the layer omits a late site", is_active=False),
         _render_timing(target, has_trees=False),
         "\n[privacy]\n",
         render_privacy(target, has_norms=True, is_binary=is_binary),

@@ -15,7 +15,8 @@ _NEEDS_BATCH_NORM = KeyRule(
     holds=lambda study: not has_batch_norm(str(study.task.options.get("architecture", DEFAULT_ARCHITECTURE))),
 )
 _NEEDS_NEW_MODEL = KeyRule(
-    text="has no effect with initial, whose last layer is kept",
+    text="has no effect with initial, whose last layer is kept. If that model's study has not finished computing "
+    "the layer, remove initial",
     holds=lambda study: study.initial is not None,
 )
 _MAX_FINE_TUNING_RATE = 0.0003

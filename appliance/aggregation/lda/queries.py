@@ -25,8 +25,11 @@ from appliance.protocol.study import Study
 QUERY_KEY = "lda"
 SITE_SIZES = tuple(factor << shift for shift in range(20) for factor in (2, 3))
 """The numbers of persons to which a site rounds down its size, as in ``count_rounding``."""
-MIN_ACTIVE_PERSONS = 60
-"""After a ReLU, a feature may be 0 for all but one image. Its products with the others would show that image."""
+MAX_ACTIVE_PERSONS = 50
+"""A site counts the persons that activate a feature up to this number.
+
+After a ReLU, a feature may be 0 for all but one image, which its products with the other features would then show.
+"""
 TEMPERATURES = tuple(math.ldexp(factor, shift) for shift in range(8) for factor in (1.0, 1.4))
 
 _PERSONS_PER_DIRECTION = 8

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from appliance.aggregation.lda import discriminant
 from appliance.aggregation.lda.linear_algebra import Floats
 from appliance.aggregation.lda.queries import (
-    MIN_ACTIVE_PERSONS,
+    MAX_ACTIVE_PERSONS,
     QUERY_KEY,
     SITE_SIZES,
     TEMPERATURES,
@@ -65,13 +65,15 @@ def next_model(
 def _moments_query(query: Query, totals: Mapping[str, Floats], privacy: Privacy) -> Query:
     """Return the query that the counts permit. Members can subtract their own sums, so the largest don't count."""
     ignored_sites = 0 if privacy.trusted_sites else privacy.colluding
+    min_active = max(MAX_ACTIVE_PERSONS, ignored_sites * MAX_ACTIVE_PERSONS + MIN_ROWS)
+    rare = np.flatnonzero(np.rint(totals["active"]) < min_active)
+
     persons = 0
     for size, total in reversed(list(zip(SITE_SIZES, totals["sizes"], strict=True))):
         sites = max(0, round(total))
         persons += size * max(0, sites - ignored_sites)
         ignored_sites = max(0, ignored_sites - sites)
 
-    rare = np.flatnonzero(np.rint(totals["active"]) < MIN_ACTIVE_PERSONS)
     directions = count_directions(query.features, persons)
     return replace(query, step="moments", directions=directions, rare=tuple(rare.tolist()))
 

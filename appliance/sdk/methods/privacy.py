@@ -33,6 +33,13 @@ def _describe_sent(details: StudyDetails) -> str:
     if study.is_evaluation_only:
         return "evaluation statistics, once"
 
+    if study.computes_last_layer:
+        text = (
+            "for the last layer, counts of persons, each class's number of images and sums of features, the features' "
+            "covariance or a projection of it, and the validation loss at each temperature; evaluation statistics"
+        )
+        return f"{text}; then trained weights, in each round" if study.trains_weights else text
+
     update = "noisy histograms of gradients and row counts" if study.kind.sums_histograms else "trained weights"
     text = f"{update}, and evaluation statistics, in each round"
     if details.columns and study.privacy.epsilon is not None:
@@ -47,7 +54,7 @@ def _describe_named(study: Study) -> str:
         return "participation, but no metrics"
 
     values = ["participation", "row counts", "validation metrics"]
-    if not study.is_evaluation_only and not study.kind.sums_histograms:
+    if not study.is_evaluation_only and study.trains_weights:
         values.append("update norms")
     if study.privacy.shares_site_calibration:
         values.append("calibration")

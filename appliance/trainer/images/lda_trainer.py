@@ -14,7 +14,7 @@ from torch.nn import functional
 from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lda.linear_algebra import Floats
-from appliance.aggregation.lda.queries import MIN_ACTIVE_PERSONS, SITE_SIZES, TEMPERATURES, Query, read_query
+from appliance.aggregation.lda.queries import MAX_ACTIVE_PERSONS, SITE_SIZES, TEMPERATURES, Query, read_query
 from appliance.aggregation.serialization import read_layout, serialize_arrays
 from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.settings import Machine
@@ -40,7 +40,7 @@ class LdaTrainer(Trainer):
 
     def __init__(self, study: Study, task: Task, machine: Machine, **keywords: Any) -> None:
         """See ``Trainer`` for the keyword arguments."""
-        super().__init__(study.training, task, machine, **keywords)
+        super().__init__(study.training, task, machine, last_round=study.rounds.last, **keywords)
         self._study = study
 
         images = self.task.training.images
@@ -54,8 +54,8 @@ class LdaTrainer(Trainer):
             names = format_examples([task.class_names[label] for label in sorted(rare_labels)])
             text = (
                 f"the computed last layer leaves out this site's images of {names}, because fewer than {MIN_ROWS} "
-                "images, persons or groups of each train here. If no site has enough, add images, or remove "
-                "task.options.last_layer"
+                "images, persons or groups of each train here. A class that no site sums is predicted only after "
+                "training; see task.options.last_layer"
             )
             task.notes = [*task.notes, warning_line(text)]
 
@@ -156,7 +156,7 @@ def _count_persons(query: Query, batches: _Batches) -> dict[str, Floats]:
     sizes = np.zeros(len(SITE_SIZES))
     if persons:
         sizes[bisect.bisect_right(SITE_SIZES, persons) - 1] = 1
-    return {"active": np.minimum(active, MIN_ACTIVE_PERSONS), "sizes": sizes}
+    return {"active": np.minimum(active, MAX_ACTIVE_PERSONS), "sizes": sizes}
 
 
 def _sum_moments(query: Query, batches: _Batches) -> dict[str, Floats]:

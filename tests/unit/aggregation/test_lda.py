@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from appliance.aggregation.lda import discriminant
 from appliance.aggregation.lda.linear_algebra import multiply, solve
-from appliance.aggregation.lda.queries import MIN_ACTIVE_PERSONS, QUERY_KEY, SITE_SIZES, Query, read_query
+from appliance.aggregation.lda.queries import MAX_ACTIVE_PERSONS, QUERY_KEY, SITE_SIZES, Query, read_query
 from appliance.aggregation.lda.steps import first_query, next_model
 from appliance.aggregation.model_description import Description, TensorDescription
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays
@@ -101,13 +101,20 @@ def test_absent_class_is_never_predicted():
 )
 def test_counts_limit_the_covariance(features, sizes, privacy, directions):
     base = model_of(features)
-    active = np.full(features, 99.0)
-    active[[3, 7]] = MIN_ACTIVE_PERSONS - 1, 0
+    active = np.full(features, 3.0 * MAX_ACTIVE_PERSONS)
+    active[[3, 7]] = 49, 0
     totals = {"active": active, "sizes": np.array([sizes.count(size) * 0.999999 for size in SITE_SIZES])}
 
     model = b"".join(next_model(base, first_query(base), totals, privacy))
     query = read_query(STUDY, model)
     assert (query.step, query.directions, query.rare) == ("moments", directions, (3, 7))
+
+
+def test_feature_needs_ten_persons_outside_any_one_site():
+    base = model_of(3)
+    totals = {"active": MAX_ACTIVE_PERSONS + np.array([1, 9, 10]), "sizes": np.zeros(len(SITE_SIZES))}
+    model = b"".join(next_model(base, first_query(base), totals, Privacy()))
+    assert read_query(STUDY, model).rare == (0, 1)
 
 
 def test_directions_of_a_smaller_sum_are_among_those_of_a_larger_one():

@@ -97,15 +97,18 @@ def test_layer_is_that_of_the_admitted_images_however_the_classes_are_divided():
     network.fc = torch.nn.Identity()
     pixels, labels = next(iter(pooled.task.training.batches([torch.arange(180)])))
     features = network(pooled.task.inputs(pixels)).double().numpy(force=True)
-    assert query.rare == tuple(np.flatnonzero(np.count_nonzero(features, axis=0) < 60))
-
     is_member = np.eye(4)[labels]
-    common = query.without_rare(features)
     totals = {"counts": is_member.sum(0), "sums": is_member.T @ features, "squares": np.square(features).sum(0)}
-    expected, _ = discriminant.fit(query, totals | {"products": common.T @ common @ query.projection()})
 
-    by_class = [site(f"class{name}", {name: range(60)}) for name in "012"]
-    for model in (simulation.best_model, run(study, by_class)[0].best_model):
+    by_class, _, class_rounds = run(study, [site(f"class{name}", {name: range(60)}) for name in "012"])
+    class_query = class_rounds[2][1]
+    active_by_class = np.minimum(is_member.T @ (features != 0), 50)
+    assert class_query.rare == tuple(np.flatnonzero(active_by_class.sum(0) < 60))
+    assert class_query.directions == query.directions
+
+    for model, each in ((simulation.best_model, query), (by_class.best_model, class_query)):
+        common = each.without_rare(features)
+        expected, _ = discriminant.fit(each, totals | {"products": common.T @ common @ each.projection()})
         weights = network_arrays(model)["fc.weight"]
         scale = np.abs(expected).max() / np.abs(weights).max()  # the temperature
         np.testing.assert_allclose(scale * weights, expected, atol=1e-3 * np.abs(expected).max())
@@ -178,6 +181,27 @@ def test_draft_computes_the_layer_only_where_it_can():
         draft([site("few", dict.fromkeys("012", range(9)))]),
     ]
     assert [(study.computes_last_layer, study.rounds.last) for study in trained] == [(False, 30)] * len(trained)
+
+
+def test_draft_names_a_rare_class_and_trains_if_only_one_other_remains():
+    def draft_text(counts):
+        data = site("_".join(counts), {name: range(count) for name, count in counts.items()})
+        choices = ImageChoices(architecture=SMALL_ARCHITECTURE, weights=WEIGHTS, freeze=True)
+        result = draft_from_images("s", [replace(data, held_out=None)], choices, Path(), Target("images"))
+        return result.text, " ".join(result.warnings)
+
+    text, warnings = draft_text({"0": 40, "1": 40, "7": 5})
+    assert "last_layer" in text
+    assert "7" in warnings
+    text, _ = draft_text({"0": 60, "1": 9})
+    assert "last_layer" not in text
+
+
+def test_trusted_sites_also_sum_the_sites_that_were_counted():
+    sites = mixed_sites()
+    study = draft(sites)
+    simulation, _, rounds = run(replace(study, privacy=replace(study.privacy, trusted_sites=True)), sites)
+    assert rounds[2][0].first_cohort == tuple(simulation.names)
 
 
 def test_epsilon_sealed_updates_and_too_few_rounds_are_refused():
