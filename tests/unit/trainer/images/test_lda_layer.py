@@ -12,8 +12,10 @@ from msgspec.structs import replace
 from appliance.aggregation.lda import discriminant
 from appliance.aggregation.lda.queries import Query, read_query
 from appliance.aggregation.serialization import network_arrays, read_metadata, with_metadata
+from appliance.common.errors import OperatorError
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
+from appliance.federation.rounds.rollbacks import requested_target
 from appliance.local.simulation import workers
 from appliance.local.simulation.secure_sum import SiteBehavior
 from appliance.local.simulation.simulation import Simulation
@@ -128,6 +130,12 @@ def test_training_continues_from_the_layer_with_compression_and_hidden_row_count
 
     assert network_arrays(rounds[4][2].weights).keys() == network_arrays(simulation.last_model).keys()
     assert min(metrics[3].accuracy, metrics[4].accuracy) > MIN_ACCURACY
+
+    state = simulation._latest[1].state
+    stored = {model.digest for model in state.lineage.models}
+    assert requested_target(state, stored, 4, is_leading=True).version == 4
+    with pytest.raises(OperatorError, match="last layer"):
+        requested_target(state, stored, 3, is_leading=True)
 
 
 def test_initial_model_can_not_skip_the_counts():
