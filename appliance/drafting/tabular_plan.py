@@ -43,7 +43,6 @@ _SCHEDULED_TRAINING = Training(
     learning_rate=0.02,
     batch_size=128,
     steps=8,
-    weight_decay=0.05,
     adam_epsilon=0.015,
     input_l1=0.015,
     schedule="cosine",
@@ -406,7 +405,8 @@ def _render_model(plan: TabularPlan, target: Target, *, has_lists: bool) -> Iter
 
     if plan.has_schedule(target):
         yield pair("initialization", "he", "of the layers after the first")
-        if 0 < plan.numeric_columns <= _MAX_BINNED_COLUMNS:
+        # Bins end at 3 standard deviations, and a regression must follow a heavy tail beyond that.
+        if plan.label.classes and 0 < plan.numeric_columns <= _MAX_BINNED_COLUMNS:
             yield pair("numeric_bins", _NUMERIC_BINS, "linear pieces for each number and its logarithm")
 
     if target.has_protocol_3:

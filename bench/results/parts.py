@@ -226,10 +226,10 @@ def _by_case_and_release(output: Any) -> Results:
 
 BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
-    "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
-    "network_further": Benchmark("python -m bench.tabular --model network --splits 1 --further", _by_case, opt_in=True),
+    "network": Benchmark("python -m bench.tabular --model network --nine", _by_case, opt_in=True),
+    "network_further": Benchmark("python -m bench.tabular --model network --further", _by_case, opt_in=True),
     "network_sites": Benchmark(
-        "python -m bench.tabular --model network --splits 1 --tables churn --sites 40", _by_case, opt_in=True
+        "python -m bench.tabular --model network --tables churn --sites 40", _by_case, opt_in=True
     ),
     "reading": Benchmark("python -m bench.large_table reading --baseline e975137d", _by_case, opt_in=True),
     "large_site": Benchmark("python -m bench.large_table site --rows 10000000", _by_case, opt_in=True),
