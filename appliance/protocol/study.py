@@ -68,7 +68,7 @@ class Study(Section, frozen=True, dict=True):
         return self.sums_weights(self.rounds.last or LDA_ROUNDS + 1)
 
     def sums_weights(self, study_round: int) -> bool:
-        """Return whether the updates of a training round are weights, unless an operator has rolled the study back."""
+        """Return whether the updates of a training round are weights, rather than sums."""
         if self.computes_last_layer:
             return study_round > LDA_ROUNDS
         return not self.kind.sums_histograms

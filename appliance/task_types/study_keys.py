@@ -75,6 +75,11 @@ _NEEDS_MORE_ROUNDS = KeyRule(
     text="has no effect unless it is less than rounds.last, where the study ends in any case",
     holds=_ends_within_patience,
 )
+_OUTLASTS_STUDY = KeyRule(
+    text="exceeds rounds.last, so the learning rate never reaches its value; lower it",
+    holds=lambda study: 0 < (study.rounds.last or 0) < (study.training.warmup_rounds or 0),
+    is_warning=False,
+)
 _NEEDS_EPSILON = KeyRule(
     text="has no effect without privacy.epsilon; this study has no differential privacy",
     holds=lambda study: study.privacy.epsilon is None,
@@ -141,7 +146,7 @@ STUDY_KEYS: KeyRules = {
     "training.adam_epsilon": (NEEDS_TRAINING,),
     "training.input_l1": (NEEDS_TRAINING,),
     "training.schedule": (NEEDS_TRAINING,),
-    "training.warmup_rounds": (NEEDS_TRAINING,),
+    "training.warmup_rounds": (NEEDS_TRAINING, _OUTLASTS_STUDY),
     "rounds.last": ALWAYS_APPLIES,
     "rounds.patience": (NEEDS_TRAINING, _NEEDS_MORE_ROUNDS),
     "rounds.quorum": (_BELOW_PRIVACY_MINIMUM,),

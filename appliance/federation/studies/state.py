@@ -383,6 +383,10 @@ class StudyState:
         return 0 if head is None else max(0, head.version - self.untrained_versions)
 
     @property
+    def is_computing_last_layer(self) -> bool:
+        return self.study.computes_last_layer and not self.study.sums_weights(self.trained_rounds + 1)
+
+    @property
     def study_round(self) -> int | None:
         """The number of the next round among the study's training rounds, from 1; None unless that round trains."""
         if self.state == "finished" or self.lineage.head is None:

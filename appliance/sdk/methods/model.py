@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.common.small_counts import MIN_ROWS
+from appliance.protocol.settings import Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.study_kind import LDA_ROUNDS
 from appliance.sdk.views.methods import Fact
@@ -45,7 +46,8 @@ def table_model_facts(study: Study, options: Options) -> Iterator[Fact]:
 def _describe_network(options: Options) -> str:
     if options.hidden:
         widths = ", ".join(map(str, options.hidden))
-        return f"neural network (multilayer perceptron); units in the hidden layers: {widths}"
+        text = f"neural network (multilayer perceptron); units in the hidden layers: {widths}"
+        return f"{text}; He's initialization" if options.initialization else text
     return "logistic regression" if options.classes else "linear model"
 
 
@@ -85,9 +87,14 @@ def training_facts(study: Study) -> Iterator[Fact]:
             yield "Local training", _describe_local_training(study)
             if study.privacy.epsilon is not None:
                 yield "Private training", "DP-SGD: each site clips the gradient of each row, and adds Gaussian noise"
-        strategy = study.aggregation.strategy
-        yield "Aggregation", "weighted mean (FedAvg)" if strategy == "mean" else strategy
+        yield "Aggregation", _describe_aggregation(study.aggregation)
     yield "Selection", _describe_selection(study)
+
+
+def _describe_aggregation(settings: Aggregation) -> str:
+    if settings.strategy == "fedavgm":
+        return f"weighted mean with a server momentum of {settings.momentum:g} (FedAvgM)"
+    return "weighted mean (FedAvg)" if settings.strategy == "mean" else settings.strategy
 
 
 def _describe_initial(initial: str) -> str:
