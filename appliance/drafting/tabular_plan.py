@@ -405,8 +405,7 @@ def _render_model(plan: TabularPlan, target: Target, *, has_lists: bool) -> Iter
 
     if plan.has_schedule(target):
         yield pair("initialization", "he", "of the layers after the first")
-        # Bins end at 3 standard deviations, and a regression must follow a heavy tail beyond that.
-        if plan.label.classes and 0 < plan.numeric_columns <= _MAX_BINNED_COLUMNS:
+        if 0 < plan.numeric_columns <= _MAX_BINNED_COLUMNS:
             yield pair("numeric_bins", _NUMERIC_BINS, "linear pieces for each number and its logarithm")
 
     if target.has_protocol_3:

@@ -412,13 +412,6 @@ def test_network_has_a_schedule_only_with_protocol_6_and_without_epsilon(protoco
     assert (study.aggregation.strategy == "fedavgm") == is_new
 
 
-def test_only_a_classification_gets_bins():
-    write_table({})
-    assert "numeric_bins" in new()[0]
-    write_table({"y": draw(lambda rng: round(rng.random(), 3))})
-    assert "numeric_bins" not in new("--force")[0]
-
-
 def test_wide_table_gets_no_bins_and_a_lower_learning_rate():
     write_table({f"x{number}": draw(lambda rng: round(rng.random(), 3), seed=number) for number in range(500)})
     options, _ = new()

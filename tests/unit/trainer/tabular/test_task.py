@@ -68,7 +68,13 @@ def test_bins_encode_the_way_from_the_mean_to_a_value() -> None:
     encoded = encoder(torch.tensor([[0.0], [0.75], [-2.25], [1e30], [torch.nan]]))
     assert encoded.shape == (5, encoder.width)
     assert encoded[:, 2:6].tolist() == [[0, 0, 0, 0], [0, 0, 0.5, 0], [-0.5, -1, 0, 0], [0, 0, 1, 1], [0, 0, 0, 0]]
-    assert encoded.abs().max() < 3
+
+
+@pytest.mark.parametrize(("classes", "largest"), [(["no", "yes"], 2.87), ([], 10)])
+def test_with_bins_only_a_regression_follows_a_heavy_tail(classes, largest) -> None:
+    options = {"label": "y", "numbers": ["x"], "numeric_bins": 4} | ({"classes": classes} if classes else {})
+    encoded = Encoder(parse_options(options))(torch.tensor([[1e30]]))
+    assert encoded.max().item() == pytest.approx(largest, abs=0.01)
 
 
 def test_column_sums_of_subset_hide_exact_row_count(tmp_path: Path) -> None:
