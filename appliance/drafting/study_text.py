@@ -35,6 +35,7 @@ _OPTIONAL_TRAINING_NOTES = {
     "warmup_rounds": "the learning rate rises until this round",
     "schedule": "it falls towards 0 at the last round",
     "adam_epsilon": "smaller gradients take smaller steps",
+    "weight_decay": "as in AdamW",
     "input_l1": "keeps the weights of useless inputs at 0",
 }
 _SUM_NOTE = (

@@ -43,6 +43,7 @@ _SCHEDULED_TRAINING = Training(
     learning_rate=0.02,
     batch_size=128,
     steps=8,
+    weight_decay=0.05,
     adam_epsilon=0.015,
     input_l1=0.015,
     schedule="cosine",
