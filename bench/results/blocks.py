@@ -19,6 +19,11 @@ ATTACKS = {
     "labels flipped, 10^12 samples": "label flipping, claiming 10^12 samples",
 }
 POPULATIONS = {"common": "800 rows, 15 % events", "rare": "10,000 rows, 1 % events", "few": "2,000 rows, 1 % events"}
+IMAGE_SITES = {
+    "federated": "uneven classes",
+    "classes": "one class at each site",
+    "pooled": "pooled, ordinary training",
+}
 COVERED_METRICS = ("auroc", "observed_expected", "sensitivity", "accuracy")
 VALIDATED_TABLES = {"lung": "Cox", "rotterdam": "Cox", "gbsg": "Cox", "flchain": "logistic", "heart": "logistic"}
 BEAR_ATTACKS = ("median", "trimmed-mean", "krum", "norm-clipping")
@@ -558,14 +563,25 @@ The processor has SHA extensions: {exchange[processor sha_extensions].yes_or_no}
         ("Images at a site", "Peak memory of the trainer, MB"),
         ((f"{count:,}", f"{{image_memory[{count} peak_mb]:,.0f}}") for count in (400, 4000)),
     ),
-    "label_skew": """
-| With `--freeze`, unedited | Test accuracy, %, mean of three runs | Range |
-|---|---|---|
-| federated | {label_skew[frozen-federated mean]:.1f} \
-| {label_skew[frozen-federated min]:.1f} to {label_skew[frozen-federated max]:.1f} |
-| pooled | {label_skew[frozen-pooled mean]:.1f} \
-| {label_skew[frozen-pooled min]:.1f} to {label_skew[frozen-pooled max]:.1f} |
-""",
+    **{
+        name: _table(
+            (heading, "Test accuracy, %, mean of three runs", "Range"),
+            (
+                (
+                    IMAGE_SITES[sites],
+                    f"{{{name}[{layers}-{sites} mean]:.1f}}",
+                    f"{{{name}[{layers}-{sites} min]:.1f}} to {{{name}[{layers}-{sites} max]:.1f}}",
+                )
+                for sites in IMAGE_SITES
+                if layers == "frozen" or sites != "classes"
+            ),
+        )
+        for name, layers, heading in (
+            ("label_skew", "frozen", "Steel, with `--freeze`"),
+            ("label_skew_cifar", "frozen", "CIFAR-10, with `--freeze`"),
+            ("label_skew_tuned", "tuned", "Steel, fine-tuned for ten rounds in all"),
+        )
+    },
     "alarms": """
 | In {alarms[studies]:.0f} honest studies | Count |
 |---|---|

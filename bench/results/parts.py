@@ -224,6 +224,7 @@ def _by_case_and_release(output: Any) -> Results:
     return {f"{case} {key}": values for case, runs in output.items() for key, values in _by_case(runs).items()}
 
 
+_FROZEN_IMAGES = "python -m bench.label_skew frozen-federated frozen-classes frozen-pooled"
 BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
     "network": Benchmark("python -m bench.tabular --model network --nine", _by_case, opt_in=True),
@@ -242,7 +243,11 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "tree_sums": Benchmark("python -m bench.tree_sums --baseline e975137d", _by_case_and_release),
     "tree_round": Benchmark("python -m bench.trees round", _by_case, opt_in=True),
     "tree_study": Benchmark("python -m bench.trees study", _by_case_and_release, opt_in=True),
-    "label_skew": Benchmark("python -m bench.label_skew frozen-federated frozen-pooled", _mean_and_range, opt_in=True),
+    "label_skew": Benchmark(_FROZEN_IMAGES, _mean_and_range, opt_in=True),
+    "label_skew_cifar": Benchmark(f"{_FROZEN_IMAGES} --data .bench/cifar", _mean_and_range, opt_in=True),
+    "label_skew_tuned": Benchmark(
+        "python -m bench.label_skew tuned-federated tuned-pooled --rounds 10", _mean_and_range, opt_in=True
+    ),
     "image_memory": Benchmark("python -m bench.image_memory", _by_case, opt_in=True),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
