@@ -12,7 +12,7 @@ from appliance.common.ids import DataName, NodeName, StudyName
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import with_bundle
 from appliance.drafting.study_text import comment
-from appliance.protocol.settings import IMAGE_TASK, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.versioning import FEATURE_VERSIONS, STUDY_SITES_VERSION
 from appliance.readiness.start import StartCheck
@@ -93,7 +93,7 @@ def draft_evaluation(
 def _without_training_options(task: TaskSettings) -> TaskSettings:
     """Remove the options that only affect training. Trees keep theirs if they have constraints to verify."""
     removed: tuple[str, ...] = ()
-    if task.name == IMAGE_TASK:
+    if task_type(task).source == "images":
         removed = ("last_layer", "batch_norm", "augment")
     elif task_type(task).has_feature_columns and not parse_options(task.options).monotone:
         removed = ("trees",)
