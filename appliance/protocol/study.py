@@ -53,7 +53,8 @@ class Study(Section, frozen=True, dict=True):
         """The properties of the study's rounds."""
         if self.task.kind == "analysis":
             return ANALYSIS
-        if self.computes_last_layer:
+        # A round reads the kind hundreds of times, so the cheap test comes first.
+        if "last_layer" in self.task.options and self.computes_last_layer:
             return TRAINING_AFTER_LDA
         return BOOSTING if self.task.has_trees else TRAINING
 
