@@ -88,7 +88,7 @@ class _LazyGroup(Group):
 def main() -> None:
     """Peer-to-peer federated learning without a central server.
 
-    Each organisation keeps its data private and runs one node. Raft elects one node as a temporary aggregator. If it
+    Each organization keeps its data private and runs one node. Raft elects one node as a temporary aggregator. If it
     fails or its period ends, another node takes over and no work is lost.
     """
 

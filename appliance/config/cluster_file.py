@@ -1,4 +1,4 @@
-"""The public files that organisations exchange: a member file from each, and the cluster file that combines them."""
+"""The public files that organizations exchange: a member file from each, and the cluster file that combines them."""
 
 import json
 from pathlib import Path
@@ -23,7 +23,7 @@ MAX_FILE_BYTES = 256 * 2**20
 
 
 class MemberFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """An organisation's public identity."""
+    """An organization's public identity."""
 
     format: Literal["p2pfl-node member 1"] = "p2pfl-node member 1"
     name: NodeName

@@ -69,7 +69,7 @@ def run_preflight(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
     config_warnings += [f"{file}: {warning}" for warning in _peer_address_warnings(config, proxy)]
 
     # The committed membership overrides the configured one: a removed member may still be listed in the file.
-    # With a cluster file, an address is another organisation's to correct, and this node can start meanwhile.
+    # With a cluster file, an address is another organization's to correct, and this node can start meanwhile.
     if config_warnings and not has_run and config.cluster.file is None:
         raise ConfigurationError(config_warnings[0])
     return files.identity, config_warnings + warnings

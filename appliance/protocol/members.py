@@ -75,7 +75,7 @@ def format_fingerprint(digest: bytes) -> str:
 
 
 def member_fingerprint(name: NodeName, record: MemberRecord) -> str:
-    """Return the fingerprint by which organisations confirm a member file."""
+    """Return the fingerprint by which organizations confirm a member file."""
     digest = hash_fields((name.encode(), record.digest))
     return format_fingerprint(digest)
 

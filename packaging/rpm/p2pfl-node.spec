@@ -49,7 +49,7 @@ Requires:       %{name}-core = %{version}-%{release}
 Requires:       p2pfl-trainer = %{version}-%{release}
 
 %description
-A node of a cross-silo federated learning cluster. Each organisation keeps its
+A node of a cross-silo federated learning cluster. Each organization keeps its
 data and runs one node. Raft elects one node at a time as the aggregator. If it
 fails, another node takes over and no progress is lost.
 

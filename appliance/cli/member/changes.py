@@ -67,7 +67,7 @@ def _timeout_s(timeout: float | None, *, wait: bool, take_back: bool) -> float:
     cls=Command,
     short_help="Add a member, or replace its trust anchor.",
     examples={
-        "Ask to admit an organisation, and wait for the other sites": "p2pfl-node member add fund.member.json --wait",
+        "Ask to admit an organization, and wait for the other sites": "p2pfl-node member add fund.member.json --wait",
         "Add a node to a cluster with a shared CA": "p2pfl-node member add node4 --host 10.0.0.14",
     },
     sections=[
@@ -105,7 +105,7 @@ def add(
     wait: bool,
     timeout: float | None,
 ) -> None:
-    """Ask to admit the organisation whose member file is FILE. A majority of the members must ask.
+    """Ask to admit the organization whose member file is FILE. A majority of the members must ask.
 
     With a shared CA, give NODE and --host instead. That adds NODE and waits until it is a voter. Start it first, with
     cluster.join = true.

@@ -34,7 +34,7 @@ from appliance.sdk.views.members import MembersView
 def member() -> None:
     """Found a cluster, and manage its membership.
 
-    To found one, each organisation runs create, one of them runs found, and each runs join.
+    To found one, each organization runs create, one of them runs found, and each runs join.
     """
 
 

@@ -1,4 +1,4 @@
-"""``p2pfl-node member create``: makes an organisation's keys and its member file."""
+"""``p2pfl-node member create``: makes an organization's keys and its member file."""
 
 import re
 from pathlib import Path
@@ -48,7 +48,7 @@ _ATTRIBUTE_ALIASES = {
 
 @click.command(
     cls=Command,
-    short_help="Make this organisation's keys and member file.",
+    short_help="Make this organization's keys and member file.",
     examples={
         "A member that the others can connect to": "p2pfl-node member create bank --host fl.bank.example",
         "A member whose firewall allows no incoming connections": "p2pfl-node member create clinic --outbound-only",

@@ -50,7 +50,7 @@ _OPTIONS = (
         "--accept",
         metavar="KEY",
         multiple=True,
-        help="Accept a difference from Flower's behaviour. If the app needs this, the error message names the KEY.",
+        help="Accept a difference from Flower's behavior. If the app needs this, the error message names the KEY.",
     ),
     python_option("The interpreter that runs the app for the recording.  [default: the dataset's]"),
     digest_option,

@@ -257,7 +257,7 @@ class Join:
         """Return a new configuration, which keeps the existing settings that do not belong to a cluster."""
         kept = {key: value for key, value in self._old_config.items() if key not in {"node", "cluster", "identity"}}
 
-        # Whoever accepted all studies of a trial has not decided that for the other organisations' studies.
+        # Whoever accepted all studies of a trial has not decided that for the other organizations' studies.
         former_studies = kept.pop("studies", {})
         code_setting = {key: value for key, value in former_studies.items() if key == "code"}
         studies = {"accept": "ask", **code_setting}

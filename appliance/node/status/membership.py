@@ -173,7 +173,7 @@ def trust_notice(membership: Membership) -> str:
     if len(membership.names) > 1 and not membership.is_anchored:
         return (
             "This cluster has a shared CA. Whoever holds its key can impersonate any member, and so take the cluster "
-            "over. Between organisations, give each its own CA: docs/operations/consortium.md"
+            "over. Between organizations, give each its own CA: docs/operations/consortium.md"
         )
 
     names = [name for name, record in membership.anchored_records.items() if record.accepts_shared_ca]

@@ -1,4 +1,4 @@
-"""Four organisations found a cluster, train, admit a fifth, renew their certificates and have a model audited.
+"""Four organizations found a cluster, train, admit a fifth, renew their certificates and have a model audited.
 
 Each has its own network namespace, user and file system. Files pass between them only as attachments of e-mails.
 """
@@ -37,7 +37,7 @@ ConnectPort 7000
 """
 
 
-class Organisation:
+class Organization:
     """A machine and the unprivileged user who operates the node on it.
 
     Attributes:
@@ -46,7 +46,7 @@ class Organisation:
 
     def __init__(self, name: str, machine: Machine, uid: int, mailbox: list[str]) -> None:
         self.name, self.machine, self.commands, self._mailbox, self._uid = name, machine, [], mailbox, uid
-        # The interpreter may be in root's home. The other organisations' files are in other mount namespaces.
+        # The interpreter may be in root's home. The other organizations' files are in other mount namespaces.
         capabilities = "+dac_read_search" + ",+net_bind_service" * (name == "coastal")
         self._as_user = (
             f"setpriv --reuid {uid} --regid {uid} --clear-groups --inh-caps {capabilities} "
@@ -83,7 +83,7 @@ class Organisation:
         path.write_bytes(content)
         os.chown(path, self._uid, self._uid)
 
-    def email(self, attachment: str, *recipients: "Organisation") -> None:
+    def email(self, attachment: str, *recipients: "Organization") -> None:
         content = self.read(attachment)
         assert b"PRIVATE KEY" not in content
         self._mailbox.append(attachment)
@@ -106,7 +106,7 @@ def _fingerprint(output: str) -> str:
 
 
 @pytest.fixture
-def organisations(tmp_path: Path) -> Iterator[tuple[dict[str, Organisation], list[str]]]:
+def organizations(tmp_path: Path) -> Iterator[tuple[dict[str, Organization], list[str]]]:
     addresses, mailbox = {**ADDRESSES, NEWCOMER: NEWCOMER_ADDRESS}, []
     with machines(tmp_path, [*addresses.values(), PROXY]) as hosts:
         for address, machine in hosts.items():
@@ -116,13 +116,13 @@ def organisations(tmp_path: Path) -> Iterator[tuple[dict[str, Organisation], lis
         hosts[ADDRESSES["delta"]].run(f"ip route del 10.0.0.0/24; ip route add {PROXY} dev eth0")
         hosts[PROXY].run(f"echo {shlex.quote(PROXY_CONFIGURATION)} >proxy.conf; tinyproxy -d -c proxy.conf >log 2>&1 &")
         sites = {
-            name: Organisation(name, hosts[address], uid, mailbox)
+            name: Organization(name, hosts[address], uid, mailbox)
             for uid, (name, address) in enumerate(addresses.items(), start=61_001)
         }
         yield sites, mailbox
 
 
-def _found(sites: list[Organisation], corporate_ca: CorporateCA) -> None:
+def _found(sites: list[Organization], corporate_ca: CorporateCA) -> None:
     alpine, baltic, coastal, delta = sites
     alpine.run("member create alpine --host fl.alpine.example")
     baltic.run("member create baltic --host fl.baltic.example --csr")
@@ -141,7 +141,7 @@ def _found(sites: list[Organisation], corporate_ca: CorporateCA) -> None:
         site.run(f"member join banks.cluster.json --fingerprint {fingerprint} --data table:data.csv {proxy}")
 
 
-def _train(sites: list[Organisation], study: str) -> None:
+def _train(sites: list[Organization], study: str) -> None:
     starter = sites[0]
     starter.run(f"study new {study} --label repaid --yes")
     settings = starter.read(f"{study}.toml").decode()
@@ -155,8 +155,8 @@ def _train(sites: list[Organisation], study: str) -> None:
 
 
 @pytest.mark.release
-def test_consortium_founds_trains_admits_renews_and_audits(organisations, tmp_path: Path) -> None:
-    sites, mailbox = organisations
+def test_consortium_founds_trains_admits_renews_and_audits(organizations, tmp_path: Path) -> None:
+    sites, mailbox = organizations
     alpine, baltic, coastal, delta, eastern = sites.values()
     founders, corporate_ca = [alpine, baltic, coastal, delta], CorporateCA.create("Baltic Bank")
 

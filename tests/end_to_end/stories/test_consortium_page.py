@@ -30,7 +30,7 @@ GROUPS = {"each": FOUNDERS, "majority": ("bank", "insurer"), "survivors": ("bank
 
 
 class Sites:
-    """Each organisation's directory and node. Public files are copied to the others as soon as they are written."""
+    """Each organization's directory and node. Public files are copied to the others as soon as they are written."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.root, self._monkeypatch = root, monkeypatch

@@ -1,4 +1,4 @@
-"""Five organisations count a cohort, train, compare five variants, validate externally, and write the report.
+"""Five organizations count a cohort, train, compare five variants, validate externally, and write the report.
 
 No site approves more than three times, and nothing restarts. ``tests/end_to_end/system`` repeats the analyst's part
 without root.

@@ -1,4 +1,4 @@
-"""Fuzz targets for what other organisations supply: member files, cluster files and trust anchors."""
+"""Fuzz targets for what other organizations supply: member files, cluster files and trust anchors."""
 
 import contextlib
 from pathlib import Path

@@ -29,7 +29,7 @@ from appliance.sdk.views.models import LineageEntry
 ROUNDS = 10
 KILL_ROUNDS = (3, 7)
 PERFECT_F1 = 0.95
-"""F1 of a model that detects all fraud, given that a tenth of it is labelled as legitimate."""
+"""F1 of a model that detects all fraud, given that a tenth of it is labeled as legitimate."""
 NUMERIC_COLUMNS = (
     "amount",
     "account_days",
@@ -168,6 +168,6 @@ def comparison_table(local_only: Sequence[float], federated: float, centralized:
     table.add_row("all banks, federated", "", f"{federated:.3f}", style="bold")
     table.add_row("centralized", "(banks may not pool their data)", f"{centralized:.3f}")
 
-    table.caption = f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT_F1}."
+    table.caption = f"A tenth of all fraud is labeled as legitimate, so a perfect detector reaches about {PERFECT_F1}."
     table.caption_justify = "left"
     return table
