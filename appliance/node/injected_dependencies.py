@@ -23,7 +23,6 @@ from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
 from appliance.common.ids import Digest, NodeName
 from appliance.consent.approvals import VariantApproval
 from appliance.consent.publications import Published
-from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
 from appliance.federation.runtime.service_interfaces import Mesh, Worker
 from appliance.federation.storage.evaluations import EvaluationStore
@@ -31,6 +30,7 @@ from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.updates import UpdateStore
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.hung_disk import probe_disk
+from appliance.node.participant_aggregator_threads import WorkerThread
 from appliance.protocol.settings import Member
 from appliance.protocol.study import Study
 

@@ -1,16 +1,10 @@
 """Runs work off the event loop, and passes each result and each failure to a callback."""
 
 import asyncio
-import contextlib
 import functools
 import logging
-import queue
-import threading
-import time
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, RemoteError
@@ -20,90 +14,6 @@ from appliance.common.log_throttle import Throttle
 from appliance.federation.runtime.service_interfaces import Worker
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class _Job(Generic[T]):
-    run: Callable[[], T]
-    on_done: Callable[[T], object]
-    on_error: Callable[[Exception], None]
-
-
-class WorkerThread:
-    """A named thread that runs queued jobs in order and reports back on the event loop. Uses no CPU when idle.
-
-    A node has two: one for the participant and one for the aggregator, as in Behera et al.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._jobs: queue.SimpleQueue[_Job[object] | None] = queue.SimpleQueue()
-        self._loop = asyncio.get_running_loop()
-        self._closed = False
-        self._busy_since: float | None = None
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._thread.start()
-
-    @property
-    def backlog(self) -> int:
-        """The number of queued jobs."""
-        return self._jobs.qsize()
-
-    @property
-    def is_alive(self) -> bool:
-        return self._thread.is_alive()
-
-    @property
-    def busy_s(self) -> float:
-        """Seconds for which the current job has been running; 0 when idle."""
-        since = self._busy_since
-        return 0.0 if since is None else time.monotonic() - since
-
-    def submit(
-        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
-    ) -> None:
-        """Run ``job`` on the thread, then call ``on_done`` or ``on_error`` on the event loop."""
-        if not self._closed:
-            queued = _Job(run=job, on_done=on_done, on_error=on_error)
-            self._jobs.put(queued)  # type: ignore[arg-type]  # the queue erases each job's T
-
-    async def close(self, timeout_s: float) -> bool:
-        """Drop queued jobs and stop the thread; return whether it stopped in time."""
-        self._closed = True
-        with contextlib.suppress(queue.Empty):
-            while True:
-                self._jobs.get_nowait()
-
-        self._jobs.put(None)  # ends the thread's loop
-        await asyncio.to_thread(self._thread.join, timeout_s)
-        return not self._thread.is_alive()
-
-    def _run(self) -> None:
-        # Before 3.14, Python does not pass a thread's name to the OS. This makes it visible in top -H and /proc.
-        with contextlib.suppress(OSError):
-            thread_id = threading.get_native_id()
-            Path(f"/proc/self/task/{thread_id}/comm").write_text(self._thread.name)
-
-        while job := self._jobs.get():
-            self._busy_since = time.monotonic()
-            try:
-                result = job.run()
-            except Exception as error:  # the submitter handles the failure; it must not kill the thread
-                self._post_to_loop(job.on_error, error)
-            else:
-                self._post_to_loop(job.on_done, result)
-                del result  # an idle thread must not keep a model in memory
-            self._busy_since = None
-            del job
-
-    def _post_to_loop(self, callback: Callable[[T], object], value: T) -> None:
-        # The loop is closed only when the process is exiting, and then the result is not needed.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._invoke, callback, value)
-
-    def _invoke(self, callback: Callable[[T], object], value: T) -> None:
-        if not self._closed:
-            callback(value)
-
 
 REJECTION_LOG_INTERVAL_S = 60.0
 

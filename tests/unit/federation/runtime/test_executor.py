@@ -13,7 +13,8 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, OperatorError, RemoteError, StateError
 from appliance.common.problems.faults import TRAINING_DISK_FULL
 from appliance.federation.runtime.callbacks import absence_reason
-from appliance.federation.runtime.executor import Executor, WorkerThread
+from appliance.federation.runtime.executor import Executor
+from appliance.node.participant_aggregator_threads import WorkerThread
 from appliance.protocol.study import Study
 from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.system.files import state_error

@@ -1,6 +1,7 @@
 """``WorkerThread``: runs jobs in order, one at a time, and sleeps when idle, as the paper's two threads do."""
 
 import asyncio
+import contextlib
 import gc
 import threading
 import time
@@ -9,7 +10,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from appliance.federation.runtime.executor import WorkerThread
+from appliance.node.participant_aggregator_threads import WorkerThread, running_threads
 from tests.unit.cluster.consensus.loopback import until
 
 TIMEOUT_S = 20.0
@@ -120,3 +121,13 @@ async def test_idle_worker_releases_job_and_result(worker: WorkerThread) -> None
     await until(lambda: bool(results) and worker.busy_s == 0)
     gc.collect()
     await until(lambda: results[0]() is None)
+
+
+async def test_both_threads_stop_if_the_node_fails_to_start() -> None:
+    with contextlib.suppress(OSError):
+        async with running_threads(WorkerThread) as threads:
+            assert {"participant", "aggregator"} <= {thread.name for thread in threading.enumerate()}
+            raise OSError("the port is in use")
+
+    assert not threads.participant.is_alive
+    assert not threads.aggregator.is_alive
