@@ -1,4 +1,4 @@
-"""p2pfl-node: federated learning with no server to lose."""
+"""All of p2pfl-node: the node, the trainer and the commands. docs/internals/architecture.md maps the packages."""
 
 import sys
 

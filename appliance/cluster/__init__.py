@@ -1,1 +1,1 @@
-"""An authenticated mesh and a replicated log."""
+"""The mesh between the nodes, leader election and log replication with Raft, certificates, and encryption."""

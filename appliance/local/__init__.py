@@ -1,1 +1,1 @@
-"""Single-machine clusters and simulations, for the demo, the experiments and the benchmarks."""
+"""What runs on one machine: local clusters, simulations, the demo and the experiments of the paper."""

@@ -1,1 +1,1 @@
-"""The node process: connects consensus, the mesh, the round logic and the trainer (the composition root)."""
+"""The node process: its participant and aggregator threads, handlers, local APIs, status, summaries and membership."""

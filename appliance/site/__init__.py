@@ -1,4 +1,4 @@
-"""The site API, through which a trainer gets work from its node and submits results."""
+"""The site API's client and types, with which a trainer or a script gets work from its node and submits results."""
 
 from appliance.site.client import Site
 

@@ -1,1 +1,1 @@
-"""The built-in PyTorch trainer: tasks, data loading, local training, evaluation and differential privacy."""
+"""The trainer process: built-in tasks, training, evaluation, privacy, exports, and the running of scripts."""

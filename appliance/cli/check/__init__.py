@@ -1,1 +1,1 @@
-"""``p2pfl-node check``."""
+"""``p2pfl-node check``: validates the configuration and the connections to peers, or dry-runs a study."""

@@ -1,1 +1,1 @@
-"""``p2pfl-node model``."""
+"""``p2pfl-node model``: the commands that list, export, apply, compare and roll back models."""

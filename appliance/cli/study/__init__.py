@@ -1,1 +1,1 @@
-"""``p2pfl-node study``."""
+"""``p2pfl-node study``: the commands that draft, start, review, approve and follow studies."""

@@ -1,4 +1,4 @@
-"""What only protocol 1 needs. A cluster that was upgraded from release 0.2 uses it until ``member finalize``.
+"""The rounds of protocol 1, which a cluster with that protocol uses until ``member finalize``.
 
 - ``encoding``: its arithmetic of secure aggregation, without range agreement, wide integers or site reports.
 - ``wide_integers``: the digits in which that encoding adds statistics.

@@ -1,1 +1,1 @@
-"""A study on simulated sites."""
+"""The simulation of a study: its sites, their worker processes, and its rounds, without nodes."""
