@@ -6,6 +6,7 @@ from appliance.common.problems.cluster import ABSENCES
 KIND_PREFIX = "fault-"
 _TRAINER_LOG_COMMAND = ABSENCES["task"].service_command
 _LIST_COMMAND = "p2pfl-node member list"
+_CHECK_PEERS_COMMAND = f"{CHECK_COMMAND} --peers"
 
 
 def _error_fault(
@@ -49,7 +50,7 @@ ERRORS = {
         area="checkpoint",
         remedy="Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.",
         command=ABSENCES["disk"].command,
-        service_command=ABSENCES["disk"].service_command,
+        service_command="df -h /var/lib/p2pfl-trainer",
     ),
     "evaluation": _error_fault(
         area="evaluation",
@@ -178,8 +179,8 @@ RESTORED = Problem(
     kind="fault-restore",
     message="{node}: " + _RESTORED,
     remedy=f"{_RESTORED_ADVICE}:",
-    command="p2pfl-node check",
-    line=f"{_RESTORED} {_RESTORED_ADVICE} p2pfl-node check",
+    command=_CHECK_PEERS_COMMAND,
+    line=f"{_RESTORED} {_RESTORED_ADVICE} {_CHECK_PEERS_COMMAND}",
 )
 _RESTORE_LIMIT = "{node} has reached the limit of {limit} restores, and can't vote"
 RESTORE_LIMIT_OWN_ANCHOR = _fault_with_advice(

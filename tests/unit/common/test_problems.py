@@ -4,7 +4,9 @@ from string import Formatter
 
 import pytest
 
+from appliance.common.problems import faults
 from appliance.node.status.problem_views import report
+from appliance.system.files import TRAINER_SERVICE_DIR
 from docs.generate_problems import PAGE, SOURCE, TOPICS, list_problems, name_problems, render
 
 PROBLEMS = [problem for topic in TOPICS.values() for problem in list_problems(topic)]
@@ -24,6 +26,15 @@ def test_page_has_every_kind_and_every_explanation():
     page = PAGE.read_text(encoding="utf-8")
     headings = [f"### `{problem.kind}`" for problem in PROBLEMS if "{" not in problem.kind]
     assert [text for text in (*headings, *SOURCE["explanations"].values()) if text not in page] == []
+
+
+def test_restore_fault_names_the_command_that_tests_connections():
+    assert faults.RESTORED.command == "p2pfl-node check --peers"
+    assert faults.RESTORED.line.endswith(faults.RESTORED.command)
+
+
+def test_checkpoint_fault_points_to_the_disk_of_the_trainer():
+    assert faults.ERRORS["checkpoint"].service_command == f"df -h {TRAINER_SERVICE_DIR}"
 
 
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda problem: problem.kind)
