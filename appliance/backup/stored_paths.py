@@ -118,7 +118,7 @@ STORED_PATHS = (
     _round_state("trainer/checkpoint", "checkpoints, stored updates, and what `federate` keeps"),
     _machine_state("trainer/data", "cached data"),
     _machine_state("trainer/unpacked-bundles", "running code"),
-    _machine_state("trainer/code", "the unpacked bundles of release 0.4"),
+    _machine_state("trainer/code", "leftover unpacked bundles"),
     _machine_state("trainer/before-restore-*", "what a restore has replaced"),
 )
 """The first row that matches applies. A released ``restore`` rejects a new top-level directory of ``trainer``."""
