@@ -222,7 +222,7 @@ if selinuxenabled 2>/dev/null; then
 fi
 
 %triggerpostun selinux -- %{name}-selinux < 0.2.0
-# Release 0.1 also labelled a UDP port. A label that an operator adds manually after the upgrade is kept.
+# Removes the replaced package's UDP label. A trigger runs once, so a label that an operator adds later is kept.
 if semanage port -l -C -n 2>/dev/null | grep -Eq '^p2pfl_node_port_t +udp +(.*, )?7001(,|$)'; then
     semanage port -d -t p2pfl_node_port_t -p udp 7001 || :
 fi

@@ -344,7 +344,7 @@ def _removal_requests(members: MembersView, node: NodeName) -> tuple[list[NodeNa
         if request.kind == "remove" and request.node == node:
             return request.by, request.missing
 
-    # A node of release 0.2 lists no requests.
+    # A node that lists no requests still reports the pending removals.
     sites = set(members.removals.get(node, []))
     requesters = sorted(members.voters.keys() & sites)
     if node not in members.voters or node in requesters:

@@ -56,7 +56,7 @@ def list_(file: Path) -> None:
     if members.cluster_fingerprint:
         click.echo(f"\nCluster fingerprint: {members.cluster_fingerprint}")
 
-    # With a shared CA, scripts for release 0.2 expect nothing but the members on standard output.
+    # With a shared CA, standard output has nothing but the members, because scripts parse it.
     has_shared_ca = not members.fingerprints
     _echo_changes(members, err=has_shared_ca)
 
