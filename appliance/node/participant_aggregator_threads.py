@@ -6,6 +6,8 @@
 
 Every node starts both threads, so that any node can become the leader. An inactive thread sleeps on its empty queue.
 The state machines ``participant`` and ``aggregator`` in ``appliance.federation.rounds`` decide which jobs are due.
+
+The aggregator thread combines sealed updates. With secure aggregation, the nodes share that work in their thread pools.
 """
 
 import asyncio
