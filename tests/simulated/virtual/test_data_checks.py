@@ -69,7 +69,7 @@ async def test_swapped_labels_are_reported(tmp_path: Path, exchange: Literal["su
     async with running(tmp_path, **plan(tmp_path, exchange, 8, *sites)) as cluster:
         await cluster.until(lambda: warnings(cluster))
         assert [*warnings(cluster)] == ["node2"]
-        assert "recall" in warnings(cluster)["node2"]
+        assert "swapped" in warnings(cluster)["node2"]
 
 
 @on_virtual_time

@@ -128,12 +128,13 @@ def find_violation(directory, study, seed):
 
         trained |= set(site.training)
         present = Counter(row.id for row in table.rows)
+        uses_removed_row = not site.training + site.validation <= present
         violations = {
-            "a removed row is used": not site.training + site.validation <= present,
+            "a removed row is used": uses_removed_row,
             "a trained row validates": trained & set(site.validation),
             "a row is unused": site.validation and present - site.training - site.validation,
             "a selected remainder validates": is_selected_remainder(validation, site.validation, table.rows, study),
-            "a figure describes few persons": describes_few_persons(site, table.rows),
+            "a figure describes few persons": not uses_removed_row and describes_few_persons(site, table.rows),
             "a false alarm": site.history.overlap == "unknown",
             "the validation set changes": step in NO_CHANGES and site.validation != validation,
             "a change is counted": step in ("reorder", "restart") and site.history.revision != revision,
