@@ -1,6 +1,5 @@
 """``task.options.batch_norm``, and when ``study new`` writes it."""
 
-import functools
 import io
 from pathlib import Path
 from threading import Event
@@ -178,8 +177,14 @@ def test_adaptive_statistics_are_those_of_the_data_after_one_batch(architecture,
 @pytest.mark.release
 @pytest.mark.parametrize("architecture", models.list_models(models))
 def test_mode_reaches_all_layers_of_every_architecture(architecture, monkeypatch):
-    for name in ("arange", "tensor"):  # RegNet computes its widths with tensors, which need values
-        monkeypatch.setattr(torch, name, functools.partial(getattr(torch, name), device="cpu"))
+    def compute_on_cpu(*args, **kwargs):
+        with torch.device("cpu"):
+            return compute_widths(*args, **kwargs)
+
+    # RegNet computes its widths with tensors, which need values. Do not patch torch's own functions for this:
+    # the first device context caches them for the whole process.
+    compute_widths = models.regnet.BlockParams.from_init_params
+    monkeypatch.setattr(models.regnet.BlockParams, "from_init_params", compute_on_cpu)
     with torch.device("meta"):
         network = build_network(ImageOptions(CLASSES, architecture, batch_norm="adaptive"), None)
 
