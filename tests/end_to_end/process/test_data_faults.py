@@ -60,7 +60,7 @@ def cluster(tmp_path_factory):
             data = {}
             for fault in FAULTS:
                 path = write_with_fault(table, fault) if site == FAULTY else table
-                data[fault] = Data("table", path)
+                data[fault] = Data("table", path, id="patient")
             node.reconfigure(data=data, studies=replace(node.config.studies, accept="ask"))
         cluster.start()
         cluster.wait_leader()
