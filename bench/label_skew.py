@@ -2,7 +2,7 @@
 
     python -m bench.label_skew [CASE ...] [--data DIR]
 
-DIR has a directory of images for each site, and one named test. The results page describes those that it reports on.
+DIR has a directory of images for each site, and one named test. bench/README.md describes the default ones.
 A case is named like frozen-federated or tuned-pooled. In frozen-classes and tuned-classes, each site has one class.
 The studies run in the product's simulation, on one core. Each seed has its own validation split.
 """

@@ -16,19 +16,15 @@ _CATEGORY_SIZES = (2, 2, 2, 2, 3, 3, 4, 5, 6, 8, 12, 16, 60, 400)
 _CATEGORIES = pa.array([f"kind_{first}{second}" for second in ascii_lowercase for first in ascii_lowercase])
 
 
-def write_table(path: Path, rows: int, *, german: bool = False, seed: int = 0) -> None:
-    """Write a CSV file. A German one has semicolons, decimal commas, and dates such as 17.03.2024 14:05:09."""
+def write_table(path: Path, rows: int, *, seed: int = 0) -> None:
+    """Write a CSV file."""
     rng = np.random.default_rng(seed)
     with path.open("wb") as file:
         for start in range(0, rows, _BLOCK_ROWS):
             loans = np.arange(start, min(start + _BLOCK_ROWS, rows))
             columns = _invent_columns(rng, loans, customers=rows // 2)
-            if german:
-                columns = {name: _in_german(column) for name, column in columns.items()}
-
             options = pyarrow.csv.WriteOptions(
                 include_header=start == 0,
-                delimiter=";" if german else ",",
                 quoting_style="none",
                 quoting_header="none",
             )
@@ -71,13 +67,3 @@ def _invent_columns(rng: np.random.Generator, loans: NDArray[np.int64], customer
 
 def _with_prefix(prefix: str, numbers: NDArray[np.int64]) -> pa.Array:
     return pc.binary_join_element_wise(prefix, pa.array(numbers).cast(pa.string()), "")
-
-
-def _in_german(column: pa.Array) -> pa.Array:
-    if pa.types.is_date(column.type):
-        return pc.strftime(column, "%d.%m.%Y")
-    if pa.types.is_timestamp(column.type):
-        return pc.strftime(column, "%d.%m.%Y %H:%M:%S")
-    if pa.types.is_floating(column.type):
-        return pc.replace_substring(column.cast(pa.string()), ".", ",")
-    return column

@@ -1,7 +1,6 @@
 """Measures what a round costs a node besides training: CPU time, memory, traffic, disk writes and disk space.
 
     python -m bench.round_cost [--mb 100] [--nodes 5] [--keep 2] [--baseline COMMIT]
-    python -m bench.round_cost --suite      # the cases of docs/reference/results.md
     python -m bench.round_cost --sizes [MB ...] --warm-up 1 --timeout 7200
 
 Real nodes with default settings run on the loopback interface, and their NumPy sites train nothing. The sites' own
@@ -11,8 +10,8 @@ less than 10 GB free there.
 --sizes runs three nodes that retain two models, with sites that hold one layer, for each size from the smallest up. It
 refuses a size that would not fit, judged by the disk space of the previous size.
 
-Prints JSON, by case and release. The round time needs an idle machine; the other figures depend much less on that.
-Exits with 1 if a run is incomplete, except with --suite and --sizes, where that is a result.
+Prints JSON, by release or by size. The round time needs an idle machine; the other figures depend much less on that.
+Exits with 1 if a run is incomplete, except with --sizes, where that is a result.
 """
 
 import argparse
@@ -52,14 +51,6 @@ class Case:
     keep: int | None = None
     compression: str = "float32"
     is_frugal: bool = False
-
-
-SUITE = {
-    "0.1": Case(0.1, 5),
-    "100": Case(100, 5),
-    "100-int8": Case(100, 5, compression="int8"),
-    "750": Case(750, 3, keep=2),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,11 +163,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m bench.round_cost", description=__doc__, formatter_class=raw)
     add_run_options(parser, megabytes=100, warm_up=2)
     parser.add_argument("--keep", type=at_least(2), help="models.keep (default: not set)")
-    cases = parser.add_mutually_exclusive_group()
-    cases.add_argument(
-        "--suite", action="store_true", help="run the cases of docs/reference/results.md instead of one case"
-    )
-    cases.add_argument("--sizes", type=positive, nargs="*", metavar="MB", help=f"model sizes (default: {SIZES_MB})")
+    parser.add_argument("--sizes", type=positive, nargs="*", metavar="MB", help=f"model sizes (default: {SIZES_MB})")
     options = parser.parse_args()
     if options.sizes is not None and options.baseline:
         parser.error("--sizes measures only this checkout: omit --baseline")
@@ -184,18 +171,15 @@ def _parse_arguments() -> argparse.Namespace:
 
 
 def _run(options: argparse.Namespace) -> bool:
-    """Measure all cases and print the results; return whether all runs were complete."""
-    releases = select_releases(options.baseline)
-    custom = Case(options.mb, options.nodes, options.exchange, options.keep, options.compression)
-    output, complete = {}, True
-    for name, case in (SUITE if options.suite else {"custom": custom}).items():
-        output[name] = asdict(case)
-        for key, release in releases.items():
-            logs = options.logs and options.logs / name / key
-            cost = measure(case, release, options, logs)
-            print(f"{name}, {key}: {cost.failure or f'{cost.round_s} s per round'}", file=sys.stderr, flush=True)
-            output[name][key] = asdict(cost)
-            complete = complete and not cost.failure
+    """Measure each release and print the results; return whether all runs were complete."""
+    case = Case(options.mb, options.nodes, options.exchange, options.keep, options.compression)
+    output = asdict(case)
+    complete = True
+    for key, release in select_releases(options.baseline).items():
+        cost = measure(case, release, options, options.logs and options.logs / key)
+        print(f"{key}: {cost.failure or f'{cost.round_s} s per round'}", file=sys.stderr, flush=True)
+        output[key] = asdict(cost)
+        complete = complete and not cost.failure
     print(json.dumps(output, indent=2))
     return complete
 
@@ -211,7 +195,7 @@ def main() -> None:
         complete = _run(options)
     except OperatorError as error:
         sys.exit(str(error))
-    sys.exit(0 if complete or options.suite else 1)
+    sys.exit(0 if complete else 1)
 
 
 if __name__ == "__main__":

@@ -48,7 +48,7 @@ from bench.power_law import fit_exponent
 Exchange = Literal["sum", "direct", "broadcast"]
 
 EXCHANGES: tuple[Exchange, ...] = ("sum", "direct", "broadcast")
-MODELS = {"paper": TaskSettings(), "tiny": networks.task_settings("tiny")}
+MODELS = {"paper": TaskSettings(), "tiny": networks.tiny_settings()}
 MB_PER_NODE = 420
 """An upper bound on the memory of a node and its key generator process, with some headroom."""
 RESERVED_MB = 4000

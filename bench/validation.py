@@ -1,8 +1,7 @@
-"""Measures ``validate = true``: its difference from exact refits, the coverage of its interval, and its time."""
+"""Measures ``validate = true``: its difference from exact refits, and the coverage of its interval."""
 
 import argparse
 import json
-import time
 from pathlib import Path
 
 import numpy as np
@@ -163,13 +162,6 @@ def _coverage(is_cox, effect, samples):
     return means | {"samples": len(runs)}
 
 
-def _seconds(rows):
-    frame = generate(np.random.default_rng(0), is_cox=True, effect=0.4, sizes=[rows], terms=1)
-    start = time.process_time()
-    _pairs(frame).concordant(frame.x0.to_numpy())
-    return time.process_time() - start
-
-
 def main():
     """Print the figures as JSON."""
     parser = argparse.ArgumentParser("python -m bench.validation", description=__doc__)
@@ -178,7 +170,6 @@ def main():
 
     figures = {name: _compare(load(name)) for name in TABLES}
     figures |= {name: _coverage(*population, samples) for name, population in POPULATIONS.items()}
-    figures["seconds"] = {rows: _seconds(rows) for rows in (10_000, 100_000, 1_000_000)}
     print(json.dumps(figures))
 
 

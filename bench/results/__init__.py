@@ -1,7 +1,7 @@
 """Runs the benchmarks that the documentation quotes, and updates its tables.
 
-    python -m bench.results DATA [--only NAME ...]      # a full run takes about half an hour on two cores
-    python -m bench.results --write                     # only regenerates the tables
+    python -m bench.results DATA [--only NAME ...]
+    python -m bench.results --write    # only regenerates the tables
 
 DATA is a directory that contains ``MNIST/raw``. ``parts`` lists the benchmarks: each one's command, and the values to
 extract from its output. Results are saved in docs/reference/results.json, with the command and the machine.

@@ -1,13 +1,9 @@
 """Templates for the tables and lines with figures in the documents, by name: Markdown with ``{PART[FIGURE]}``."""
 
 from collections.abc import Iterable, Mapping
-from typing import get_args
 
-from appliance.protocol.model_metadata import Encoding
-from appliance.protocol.settings import StrategyName
 from bench.peers import flower, flower_legacy, servers
-from bench.public_tables import FLOWER_TABLES, FURTHER, MAIN, REGRESSIONS, TABLES
-from bench.results.parts import SKEWED_ROUNDS
+from bench.public_tables import FURTHER, MAIN
 from bench.round_cost import SIZES_MB
 
 ATTACKS = {
@@ -18,21 +14,13 @@ ATTACKS = {
     "labels flipped": "label flipping",
     "labels flipped, 10^12 samples": "label flipping, claiming 10^12 samples",
 }
-POPULATIONS = {"common": "800 rows, 15 % events", "rare": "10,000 rows, 1 % events", "few": "2,000 rows, 1 % events"}
 IMAGE_SITES = {
     "federated": "uneven classes",
     "classes": "one class at each site",
     "pooled": "pooled, ordinary training",
 }
-COVERED_METRICS = ("auroc", "observed_expected", "sensitivity", "accuracy")
 VALIDATED_TABLES = {"lung": "Cox", "rotterdam": "Cox", "gbsg": "Cox", "flchain": "logistic", "heart": "logistic"}
-BEAR_ATTACKS = ("median", "trimmed-mean", "krum", "norm-clipping")
-EXACTNESS = {
-    "resnet": "pretrained ResNet-18",
-    "batch-norm": "CNN with BatchNorm, raw pixels",
-    "lora": "LoRA, learning rate 2e-5",
-    "scikit-learn": "logistic regression",
-}
+ROBUST_STRATEGIES = ("median", "trimmed-mean", "krum", "norm-clipping")
 FAULTS = {
     "none": "none",
     "scaled": "update scaled by 100",
@@ -63,18 +51,15 @@ PEERS = {
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
     "flower-legacy": flower_legacy.FlowerLegacy.title.replace("start_server", "`start_server`"),
     "flower": flower.Flower.title,
+    "floor": "plain PyTorch, without any exchange",
 }
 EXCHANGES = {
     "current": "p2pfl-node",
-    "baseline": "p2pfl-node 0.6",
     "nvflare": f"NVFlare {servers.NVFLARE_VERSION}",
     "flower": f"Flower {flower.VERSION}, `start_server`",
 }
 LINKS = {
     ("base", "p2pfl-node"): "5 sites, 10 MB, 50 Mbit/s",
-    ("base", "p2pfl-node-int8"): "the same with 8 bits",
-    ("large", "p2pfl-node"): "5 sites, 40 MB, 100 Mbit/s",
-    ("large", "p2pfl-node-int8"): "the same with 8 bits",
     ("ten", "p2pfl-node"): "10 sites, 10 MB, 20 Mbit/s",
     ("lossy", "p2pfl-node"): "as the first, with 3 % loss and 50 ms of delay",
     ("uneven", "p2pfl-node"): "5 sites, 2 MB, 50 Mbit/s, one of them at 1 Mbit/s",
@@ -89,10 +74,6 @@ LINK_PEERS = {
     "flower-start_server": f"Flower {flower.VERSION}, `start_server`, FedAvg",
     "flower-fast_server": "the same, with the server on its own link of 10 Gbit/s",
 }
-QUANTIZED = {"paper": "the paper's network", "resnet": "pretrained ResNet-18", "lora": "LoRA on a pretrained MiniLM"}
-WIDTHS = ("float32", "int8")
-COSTS = {"100": "100 MB, 5 nodes", "100-int8": "the same with 8 bits", "750": "750 MB, 3 nodes, `keep = 2`"}
-VIRTUAL_ROUNDS = {"trees": "trees of depth 6, 30 columns, 5 sites", "20": "400 kB, 20 sites", "40": "400 kB, 40 sites"}
 TREE_STUDIES = {
     "p2pfl-node": "p2pfl-node, secure aggregation",
     "flower": f"Flower {flower.VERSION}, XGBoost bagging",
@@ -106,220 +87,86 @@ def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
 
 
+def _loss_table(columns: Mapping[str, tuple[str, str]], tables: Iterable[str], summary: Mapping[str, str]) -> str:
+    """Return the losses of ``bench.tabular``. A column has a benchmark and a figure; ``summary`` is the last row."""
+    labels = {name: f"`{name}`" for name in tables}
+    labels.update(summary)
+
+    rows = []
+    for key, label in labels.items():
+        losses = [f"{{{benchmark}[{key} {figure}]:.1f}}" for benchmark, figure in columns.values()]
+        rows.append((label, *losses))
+    return _table(("Loss above pooled LightGBM, %", *columns), rows)
+
+
 BLOCKS: Mapping[str, str] = {
     "headlines": """
 | | p2pfl-node | Baseline |
 |---|---|---|
-| Loss of boosted trees above LightGBM on the pooled rows, mean of our nine development tables | \
-**{trees[nine global]:.1f} %** | {trees[nine alone]:.1f} % if each site trains alone |
-| Time to exchange a 10 MB model among five sites at 50 Mbit/s, measured with 0.5 | \
-**{links[base p2pfl-node round_s]:.1f} s** with \
-secure aggregation | {links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
-| Median time to elect a new leader after a crash, over loopback | **{failover[leader_s]:.2f} s** | \
-20 s in [the paper](#paper-and-license) |
-| Time from a leader's crash to the next model, in the small trial study of `init`, over loopback | \
+| Accuracy on MNIST after aggregating five sites | **{table1[aggregated].median:.2f} %** | \
+96.04 % in [the paper](#paper-and-license) |
+| Median time to elect a new leader after a crash, over loopback | **{failover[leader_s]:.2f} s** | 20 s in the paper |
+| Time from a leader's crash to the next model, with a small model, over loopback | \
 **{trial_failover[current model_s]:.1f} s** | none in Flower until its server is restarted |
+| Round of a small PyTorch network, with five sites on one machine | \
+**{peers[ours-sum round_s]:.1f} s** with secure aggregation | \
+{peers[flower-legacy round_s]:.1f} s without it in Flower's `start_server` |
+| Peak memory to aggregate a 100 MB model | **{exchange[current peak_mb]:,.0f} MB** at each node | \
+{exchange[nvflare peak_mb]:,.0f} MB at NVFlare's server |
+| Time to exchange a 10 MB model among five sites at 50 Mbit/s | \
+**{links[base p2pfl-node round_s]:.1f} s** with secure aggregation | \
+{links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
 """,
-    "trees": _table(
-        ("Loss above pooled LightGBM, %", "Trees", "Network", "Alone", "Sites worse than alone", "Coverage, %"),
-        (
-            (
-                "**these nine**" if name == "nine" else name,
-                f"{{trees[{name} global]:.1f}}",
-                f"{{network[{name} global]:.1f}}" if name in (*MAIN, "nine") else "",
-                f"{{trees[{name} alone]:.1f}}",
-                f"{{trees[{name} worse]:.0f}} of {{trees[{name} sites]:.0f}}",
-                f"{{trees[{name} coverage]:.0f}}" if name in REGRESSIONS else "",
-            )
-            for name in dict.fromkeys((*MAIN, "nine", *TABLES))
-        ),
+    "trees": _loss_table(
+        {"Trees": ("trees", "global"), "Network": ("network", "global"), "Local-only": ("trees", "alone")},
+        MAIN,
+        {"nine": "**mean**"},
     ),
-    "network_further": _table(
-        ("Loss above pooled LightGBM, %", "Network", "Alone"),
-        (
-            (
-                "**median**" if name == "further" else name,
-                f"{{network_further[{name} global]:.1f}}",
-                f"{{network_further[{name} alone]:.1f}}",
-            )
-            for name in (*FURTHER, "further")
-        ),
+    "network_further": _loss_table(
+        {"Network": ("network_further", "global"), "Local-only": ("network_further", "alone")},
+        FURTHER,
+        {"further": "**median**"},
     ),
-    "network_sites": """
-| `churn` at 40 sites | Network | Alone |
-|---|---|---|
-| Loss above pooled LightGBM, % | {network_sites[churn global]:.1f} | {network_sites[churn alone]:.1f} |
-| Rollbacks | {network_sites[churn rollbacks]:.0f} | |
-""",
-    "reading": _table(
-        ("", "0.6", "0.5"),
-        (
-            (title, f"{{reading[current {key}]:{form}}}", f"{{reading[baseline {key}]:{form}}}")
-            for title, key, form in (
-                ("first load of a million rows, relative to PyArrow's read", "load", ".1f"),
-                ("the same after a restart", "second_load", ".1f"),
-                ("load of 100,000 rows in German notation, relative to plain CSV", "german", ".1f"),
-                ("`data publish` of 100,000 rows, relative to PyArrow's read", "publish", ".1f"),
-                ("`study new` on 100,000 rows, relative to PyArrow's read", "new", ".1f"),
-                ("memory after loading a million rows, GB", "gb", ".2f"),
-                ("its peak, GB", "peak_gb", ".2f"),
-            )
-        ),
+    "network_sites": (
+        "With `churn` divided among 40 sites, the network's loss is {network_sites[churn global]:.1f} % above pooled "
+        "LightGBM's, and that of local-only training {network_sites[churn alone]:.0f} %."
     ),
-    "large_site": _table(
-        ("Rows at the large site", "1 million", "10 million"),
-        (
-            (title, f"{{large_site[small {key}]:{form}}}", f"{{large_site[large {key}]:{form}}}")
-            for title, key, form in (
-                ("from `study start` to round 3, s", "start_s", ".0f"),
-                ("from its restart to round 5, s", "restart_s", ".0f"),
-                ("peak memory of the largest process up to round 11, GB", "peak_gb", ".1f"),
-            )
-        ),
+    "large_site": (
+        "The largest process peaks at {large_site[small peak_gb]:.1f} GB with 100,000 rows, and at "
+        "{large_site[large peak_gb]:.1f} GB with a million."
     ),
-    "unedited": _table(
-        ("Of 40 tables", "0.6", "0.5"),
-        (
-            (title, f"{{unedited[current {key}]:{form}}}", f"{{unedited[baseline {key}]:{form}}}")
-            for title, key, form in (
-                ("`data publish` at all sites", "publish", ".0f"),
-                ("trees, drafted from one site's table", "trees", ".0f"),
-                ("trees, drafted from the descriptions", "described trees", ".0f"),
-                ("Table 1, drafted from one site's table", "table 1", ".0f"),
-                ("Table 1, drafted from the descriptions", "described table 1", ".0f"),
-                ("warnings of all five paths, mean for a table", "warnings", ".1f"),
-                ("log loss of the trees minus pooled LightGBM's, median", "loss", ".3f"),
-            )
-        ),
-    ),
-    "monotone": _table(
-        ("Model", "Log loss", "Rows that violate a constraint, %"),
-        (
-            (model, f"{{monotone[{model} log loss]:.4f}}", f"{{monotone[{model} violating rows]:.0f}}")
-            for model in ("trees", "trees, constrained", "pooled LightGBM", "pooled LightGBM, constrained")
-        ),
+    "monotone": (
+        "With constraints on four columns of `credit`, the trees' log loss is "
+        "{monotone[trees, constrained log loss]:.3f}, against {monotone[trees log loss]:.3f} without them."
     ),
     "validation": _table(
-        ("Table, model", "Rows", "Sites", "Apparent", "Each site left out", "Exact refits"),
+        ("Table, model", "Sites", "Approximation", "Exact refits"),
         (
             (
-                f"{name}, {model}",
-                *(f"{{validation[{name} {key}]:,.0f}}" for key in ("rows", "sites")),
-                *(f"{{validation[{name} {key}]:.4f}}" for key in ("apparent", "validated", "exact")),
+                f"`{name}`, {model}",
+                f"{{validation[{name} sites]:.0f}}",
+                *(f"{{validation[{name} {key}]:.4f}}" for key in ("validated", "exact")),
             )
             for name, model in VALIDATED_TABLES.items()
         ),
     ),
-    "validation_coverage": _table(
-        ("Model, terms", "Samples with a figure", "Apparent", "Each site left out", "New rows", "Coverage, %"),
-        (
-            (
-                name,
-                f"{{validation[{name} samples]:.0f}}",
-                *(f"{{validation[{name} {key}]:.3f}}" for key in ("apparent", "validated", "true")),
-                f"{{validation[{name} coverage]:.1f}}",
-            )
-            for name in ("Cox, noise", "Cox, signal", "logistic, noise", "logistic, signal")
-        ),
+    "intervals": (
+        "On `credit` with {intervals[credit rare events]:.0f} events, the AUROC and its interval differ from DeLong's "
+        "on the pooled predictions by at most {intervals[credit rare difference]:.5f}. In simulated samples, the 95 % "
+        "interval contains the true AUROC in {intervals[rare auroc]:.1f} % of the cases with about 100 events, but in "
+        "only {intervals[few auroc]:.1f} % with about 20."
     ),
-    "validation_time": (
-        "For one figure, a site counts the pairs of 10,000 rows in {validation[seconds 10000]:.3f} s of CPU time, of "
-        "100,000 in {validation[seconds 100000]:.2f} s, and of a million in {validation[seconds 1000000]:.1f} s."
-    ),
-    "intervals": _table(
-        ("Table", "Rows", "Events", "AUROC", "95 % interval", "Largest difference from DeLong's"),
-        (
-            (
-                case.replace(" rare", ", 1 % events"),
-                f"{{intervals[{case} rows]:,.0f}}",
-                f"{{intervals[{case} events]:,.0f}}",
-                f"{{intervals[{case} auroc]:.3f}}",
-                f"{{intervals[{case} lower]:.3f}} to {{intervals[{case} upper]:.3f}}",
-                f"{{intervals[{case} difference]:.5f}}",
-            )
-            for case in ("credit", "credit rare", "lending", "lending rare", "adult", "adult rare")
-        ),
-    ),
-    "coverage": _table(
-        ("Samples", "AUROC, %", "Observed/expected, %", "Sensitivity, %", "Accuracy, %"),
-        (
-            (label, *(f"{{intervals[{case} {metric}]:.1f}}" for metric in COVERED_METRICS))
-            for case, label in POPULATIONS.items()
-        ),
-    ),
-    "data_check": _table(
-        ("Dataset", "Samples", "One check, s", "Checks in a round", "Round, s", "Share of the round, %"),
-        (
-            (
-                source,
-                f"{{data_check[{source} samples]:,.0f}}",
-                f"{{data_check[{source} check_s]:.5f}}",
-                f"{{data_check[{source} checks]:.0f}}",
-                f"{{data_check[{source} round_s]:.0f}}",
-                f"{{data_check[{source} percent]:.2g}}",
-            )
-            for source in ("table", "images")
-        ),
-    ),
-    "tree_cost": _table(
-        ("Rows", "Rounds", "Seconds", "CPU seconds", "CPU time relative to LightGBM", "Largest process, MB"),
-        (
-            (
-                f"{rows:,}",
-                *(f"{{tree_cost[{rows} {key}]:,.0f}}" for key in ("rounds", "seconds", "cpu_s")),
-                f"{{tree_cost[{rows} ratio]:.1f}}",
-                f"{{tree_cost[{rows} mb]:,.0f}}",
-            )
-            for rows in (5000, 250_000, 1_000_000)
-        ),
-    ),
-    "tree_sums": _table(
-        ("Rows", "CPU seconds", "LightGBM's", "Ratio", "Ratio of 0.5"),
-        (
-            (
-                f"{rows:,}",
-                *(f"{{tree_sums[{rows} current {key}]:.3f}}" for key in ("sums_s", "lightgbm_s")),
-                *(f"{{tree_sums[{rows} {release} ratio]:.1f}}" for release in ("current", "baseline")),
-            )
-            for rows in (5000, 100_000, 1_000_000)
-        ),
-    ),
-    "tree_round": """
-| Seconds per round | MB sent by the busiest site |
-|---|---|
-| {tree_round[current round_s]:.2f} | {tree_round[current busiest_mb]:.1f} |
-""",
     "tree_study": _table(
-        (
-            "Table",
-            "Method",
-            "Rounds",
-            "Seconds",
-            "Seconds to the best model",
-            "MB sent by all sites",
-            "By the busiest",
-            "Validation loss",
-            "Test loss",
-        ),
+        ("`credit`", "Seconds", "MB sent by all sites", "Test log loss"),
         (
             (
-                f"`{table}`",
                 label,
-                *(f"{{tree_study[{table} {run} {key}]:.0f}}" for key in ("rounds", "seconds")),
-                *(f"{{tree_study[{table} {run} {key}]:.1f}}" for key in ("best_s", "total_mb", "busiest_mb")),
-                *(f"{{tree_study[{table} {run} {key}]:.4f}}" for key in ("validation_loss", "test_loss")),
+                *(f"{{tree_study[credit {run} {key}]:.0f}}" for key in ("seconds", "total_mb")),
+                f"{{tree_study[credit {run} test_loss]:.3f}}",
             )
-            for table in FLOWER_TABLES
             for run, label in TREE_STUDIES.items()
         ),
     ),
-    "fraud": """
-| Training | F1 |
-|---|---|
-| local-only, mean of the five banks | {fraud[alone]:.3f} |
-| **federated** | **{fraud[together]:.3f}** |
-| centralized (all payments pooled) | {fraud[pooled]:.3f} |
-""",
     "joining": _table(
         ("Log loss (lower is better)", "Local-only", "Global model", "Default prediction", "Worse than global"),
         (
@@ -353,36 +200,23 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
 | new leader elected | **{failover[leader_s]:.2f}** | {failover[worst leader_s]:.2f} | 20 |
 | next model committed | {failover[model_s]:.2f} | {failover[worst model_s]:.2f} | |
 """,
-    "trial_failover": """
-| Seconds to the next leader | Seconds to the next model |
-|---|---|
-| {trial_failover[current leader_s]:.2f} | {trial_failover[current model_s]:.1f} |
-""",
-    "history": _table(
-        ("Finished studies", "CPU ms per second", "Ratio to one study"),
-        (
-            (f"{studies:,}", *(f"{{history[{studies} current {key}]:.1f}}" for key in ("cpu_ms", "ratio")))
-            for studies in (1, 300, 1000)
-        ),
+    "trial_failover": (
+        "With those settings and a small model, the next model follows {trial_failover[current model_s]:.1f} s after "
+        "the kill."
     ),
-    "virtual_rounds": _table(
-        ("", "Seconds per round", "Round trips", "MB sent by the busiest site"),
-        (
-            (
-                label,
-                *(f"{{virtual_rounds[{case} current {key}]:.1f}}" for key in ("round_s", "round_trips", "busiest_mb")),
-            )
-            for case, label in VIRTUAL_ROUNDS.items()
-        ),
+    "history": (
+        "With 1,000 finished studies, an idle leader needs {history[1000 current ratio]:.1f} times the CPU time that "
+        "it needs with one, also on virtual time."
     ),
-    "rounds": """
-| Five sites with 12,000 images each | Seconds |
-|---|---|
-| training only, plain PyTorch | {rounds[plain_s]:.2f} |
-| training only, p2pfl-node's loop | {rounds[product_s]:.2f} |
-| **full round: evaluate, train, mask, send, aggregate, commit** | **{rounds[round_s]:.2f}** |
-| ratio of a full round to plain PyTorch | {rounds[to_plain]:.2f} |
-""",
+    "virtual_rounds": (
+        "A round of a 400 kB model then takes {virtual_rounds[20 current round_s]:.1f} s with 20 sites, and "
+        "{virtual_rounds[40 current round_s]:.1f} s with 40. It needs about "
+        "{virtual_rounds[40 current round_trips]:.0f} sequential round trips, so latency matters for small models."
+    ),
+    "sealed_memory": (
+        'With `exchange = "sealed"`, memory grows with the model: a node peaks at {sealed_memory[peak_mb]:,.0f} MB '
+        "for a model of 400 MB."
+    ),
     "scaling": _table(
         ("Nodes", "Seconds per round", "CPU seconds per node and round", "MB per node and round"),
         (
@@ -395,18 +229,6 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for nodes in (5, 10, 20)
         ),
     ),
-    "large": _table(
-        ("Parameters", "Seconds per round", "Peak node memory, GB", "Peak trainer memory, GB"),
-        (
-            (
-                f"{millions} million ({4 * millions} MB)",
-                f"{{large[{millions} round_s]:.1f}}",
-                f"{{large[{millions} node_gb]:.2f}}",
-                f"{{large[{millions} trainer_gb]:.2f}}",
-            )
-            for millions in (10, 100)
-        ),
-    ),
     "links": _table(
         (
             "",
@@ -415,7 +237,6 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             "Bound, all-reduce",
             "Fewest sites in a round",
             "Elections",
-            "TCP, Mbit/s",
         ),
         (
             (
@@ -425,16 +246,8 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
                 f"{{links[{case} all_reduce_bound_s]:.1f}}",
                 f"{{links[{case} {run} sites]:.0f}}",
                 f"{{links[{case} {run} elections]:.0f}}",
-                f"{{links[{case} tcp_mbit]:.1f}}",
             )
             for (case, run), label in LINKS.items()
-        ),
-    ),
-    "plain_tcp": _table(
-        ("Congestion control", "Seconds per round, plain TCP", "p2pfl-node", "Ratio"),
-        (
-            (control.upper(), *(f"{{plain_tcp[{control} {key}]:.2f}}" for key in ("tcp_round_s", "round_s", "to_tcp")))
-            for control in ("bbr", "cubic")
         ),
     ),
     "link_peers": _table(
@@ -444,40 +257,13 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for key, label in LINK_PEERS.items()
         ),
     ),
-    "small": """
-| Five sites, 100 kB | Seconds per round |
-|---|---|
-| loopback | {cost[0.1 round_s]:.2f} |
-| round-trip time of 100 ms | {links[small p2pfl-node round_s]:.2f} |
-""",
-    "cost": _table(
-        (
-            "",
-            "Seconds per round",
-            "CPU seconds",
-            "Peak memory, MB",
-            "Models sent",
-            "Models written",
-        ),
-        (
-            (
-                label,
-                f"{{cost[{case} round_s]:.1f}}",
-                f"{{cost[{case} cpu_s]:.2f}}",
-                f"{{cost[{case} peak_mb]:,.0f}}",
-                f"{{cost[{case} models_sent]:.1f}}",
-                f"{{cost[{case} models_written]:.1f}}",
-            )
-            for case, label in COSTS.items()
-        ),
-    ),
     "sizes": _table(
         (
             "Model, MB",
             "Seconds per round",
             "CPU seconds of a node",
             "Disk of a node, MB",
-            "Of a site's program",
+            "Disk of a program, MB",
             "Memory of a node, MB",
             "Elections",
             "Fewest sites in a round",
@@ -499,49 +285,25 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         (
             "",
             "CPU seconds per round, all processes",
-            "Busiest machine",
-            "Node or server",
-            "Its peak memory, MB",
+            "CPU seconds, busiest machine",
+            "Peak memory of a node or the server, MB",
             "Seconds per round",
         ),
         (
             (
                 label,
-                *(f"{{exchange[{key} {part}_cpu_s]:.1f}}" for part in ("all", "busiest", "aggregator")),
+                *(f"{{exchange[{key} {part}_cpu_s]:.1f}}" for part in ("all", "busiest")),
                 f"{{exchange[{key} peak_mb]:,.0f}}",
                 f"{{exchange[{key} round_s]:.1f}}",
             )
             for key, label in EXCHANGES.items()
         ),
-    )
-    + """
-
-| Ratio of CPU time | p2pfl-node | 0.6 |
-|---|---|---|
-| all processes, to NVFlare's | {exchange[current all_to_nvflare]:.2f} | {exchange[baseline all_to_nvflare]:.2f} |
-| a node, to 0.6's | {exchange[current node_to_baseline]:.2f} | {exchange[baseline node_to_baseline]:.2f} |
-| the busiest machine, to NVFlare's server | {exchange[current busiest_to_nvflare_server]:.2f} \
-| {exchange[baseline busiest_to_nvflare_server]:.2f} |
-
-The processor has SHA extensions: {exchange[processor sha_extensions].yes_or_no}.
-""",
-    "attacks": _table(
-        ("Attack", "`mean`", *(f"`{strategy}`" for strategy in BEAR_ATTACKS)),
-        (
-            (label, *(f"{{attacks[{attack} {strategy}]:.1f}}" for strategy in ("mean", *BEAR_ATTACKS)))
-            for attack, label in ATTACKS.items()
-        ),
     ),
-    "exactness": _table(
-        ("Model", "Accuracy, `sum`", "`sealed`", "Loss, `sum`", "`sealed`", "Difference after round 1", "Round 4"),
+    "attacks": _table(
+        ("Attack", "`mean`", *(f"`{strategy}`" for strategy in ROBUST_STRATEGIES)),
         (
-            (
-                label,
-                *(f"{{exactness[{case} {exchange} accuracy]:.4f}}" for exchange in ("sum", "sealed")),
-                *(f"{{exactness[{case} {exchange} loss]:.4f}}" for exchange in ("sum", "sealed")),
-                *(f"{{exactness[{case} {round_}]:.0e}}" for round_ in ("first", "last")),
-            )
-            for case, label in EXACTNESS.items()
+            (label, *(f"{{attacks[{attack} {strategy}]:.1f}}" for strategy in ("mean", *ROBUST_STRATEGIES)))
+            for attack, label in ATTACKS.items()
         ),
     ),
     "faults": _table(
@@ -550,7 +312,7 @@ The processor has SHA extensions: {exchange[processor sha_extensions].yes_or_no}
             (
                 label,
                 *(
-                    f"{{faults[{fault} {dataset} {metrics}]:.2f}}"
+                    f"{{faults[{fault} {dataset} {metrics}].mean:.2f}}"
                     for dataset in ("mnist", "table")
                     for metrics in ("hidden", "shared")
                 ),
@@ -558,10 +320,6 @@ The processor has SHA extensions: {exchange[processor sha_extensions].yes_or_no}
             )
             for fault, label in FAULTS.items()
         ),
-    ),
-    "image_memory": _table(
-        ("Images at a site", "Peak memory of the trainer, MB"),
-        ((f"{count:,}", f"{{image_memory[{count} peak_mb]:,.0f}}") for count in (400, 4000)),
     ),
     **{
         name: _table(
@@ -578,46 +336,21 @@ The processor has SHA extensions: {exchange[processor sha_extensions].yes_or_no}
         )
         for name, layers, heading in (
             ("label_skew", "frozen", "Steel, with `--freeze`"),
-            ("label_skew_cifar", "frozen", "CIFAR-10, with `--freeze`"),
             ("label_skew_tuned", "tuned", "Steel, fine-tuned for ten rounds in all"),
         )
     },
-    "alarms": """
-| In {alarms[studies]:.0f} honest studies | Count |
-|---|---|
-| rollbacks | {alarms[rollbacks]:.0f} |
-| updates scaled down | {alarms[limited]:.0f} of {alarms[updates]:,.0f} |
-| sites whose metrics stand apart | {alarms[outliers]:.0f} of {alarms[sites]:.0f} |
-| sites warned of their labels | {alarms[label_warnings]:.0f} |
-| sites warned of a column | {alarms[column_warnings]:.0f} |
-""",
-    "strategies": _table(
-        ("Strategy", *(f"Round {round_}" for round_ in SKEWED_ROUNDS)),
-        (
-            (f"`{strategy}`", *(f"{{strategies[{strategy} {round_}]:.1f}}" for round_ in SKEWED_ROUNDS))
-            for strategy in get_args(StrategyName)
-        ),
-    ),
-    "quantization": _table(
-        ("Test accuracy, %", "5 sites, exact", "`int8`", "20 sites, exact", "`int8`"),
-        (
-            (label, *(f"{{quantization[{model} {sites} {width}]:.1f}}" for sites in (5, 20) for width in WIDTHS))
-            for model, label in QUANTIZED.items()
-        ),
-    ),
-    "compression": _table(
-        ("`delivery.compression`", "MB per update", "Accuracy, %"),
-        (
-            (f"`{encoding}`", f"{{compression[{encoding} mb]:.2f}}", f"{{compression[{encoding} accuracy]:.1f}}")
-            for encoding in get_args(Encoding)
-        ),
+    "alarms": (
+        "In {alarms[studies]:.0f} studies with only honest sites, there were {alarms[rollbacks]:.0f} rollbacks, and "
+        "{alarms[limited]:.0f} of {alarms[updates]:,.0f} updates were scaled down. Of {alarms[sites]:.0f} sites, "
+        "{alarms[outliers]:.0f} were reported for their metrics, {alarms[label_warnings]:.0f} for their labels and "
+        "{alarms[column_warnings]:.0f} for a column."
     ),
     "privacy": _table(
         ("`epsilon`", "MNIST accuracy, %"),
         ((epsilon, f"{{privacy[{epsilon} accuracy]:.1f}}") for epsilon in ("none", "8", "3", "1")),
     ),
     "private_tables": _table(
-        ("Table, training rows", "Pooled; alone", *PRIVATE_STUDIES.values()),
+        ("Table, training rows", "Pooled; local-only", *PRIVATE_STUDIES.values()),
         (
             (
                 f"{label}, {{private_tables[{name} rows]:,.0f}}",

@@ -3,14 +3,11 @@
 import statistics
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, get_args
+from typing import Any
 
-from appliance.protocol.model_metadata import Encoding
 from bench.round_cost import SIZES_MB
 
 Results = dict[str, list[float]]
-SKEWED_ROUNDS = (5, 10)
-"""The rounds after which strategies are compared on non-IID data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,20 +68,6 @@ def _personalization(output: Any) -> Results:
     return results
 
 
-def _rounds(output: Any) -> Results:
-    names = ("plain_s", "product_s", "round_s")
-    return {name: [output[name]] for name in names} | {"to_plain": output["to_plain_by_block"]}
-
-
-def _exactness(output: Any) -> Results:
-    results: Results = {}
-    for case, run in output.items():
-        results[f"{case} first"], results[f"{case} last"] = ([value] for value in run["differences"])
-        for exchange in ("sum", "sealed"):
-            results |= {f"{case} {exchange} {metric}": [value] for metric, value in run[exchange].items()}
-    return results
-
-
 def _faults(output: Any) -> Results:
     """Extract every seed's score, and count the runs with shared site metrics in which the fault was reported."""
     results: Results = {}
@@ -112,43 +95,12 @@ def _scaling(output: Any) -> Results:
     return {f"{cost['nodes']} {name}": [cost[name]] for cost in output for name in ("round_s", "cpu_s", "mb")}
 
 
-def _large_cluster(output: Any) -> Results:
-    """Extract the round time, and the peak memory in GB of the trainer and of a node over all phases."""
-    results: Results = {}
-    for run in output:
-        node_mb = max(run["training_mb"], run["leader_mb"], run["others_mb"])
-        results[f"{run['millions']} round_s"] = [run["round_s"]]
-        results[f"{run['millions']} node_gb"] = [node_mb / 1000]
-        results[f"{run['millions']} trainer_gb"] = [run["trainer_mb"] / 1000]
-    return results
-
-
 def _attacks(output: Any) -> Results:
     """Extract the final accuracies in percent."""
     return {
         f"{attack} {strategy}": [100 * accuracies[-1]]
         for attack, row in output["accuracy_by_round"].items()
         for strategy, accuracies in row.items()
-    }
-
-
-def _strategies(output: Any) -> Results:
-    """Extract every seed's accuracy in percent after each of ``SKEWED_ROUNDS``."""
-    return {
-        f"{strategy} {round_}": [100 * accuracies[round_] for accuracies in seeds]
-        for strategy, seeds in output["accuracy_by_round"].items()
-        for round_ in SKEWED_ROUNDS
-    }
-
-
-def _compression(output: Any) -> Results:
-    return {
-        f"{encoding} {name}": [value]
-        for encoding in get_args(Encoding)
-        for name, value in (
-            ("mb", output[encoding]["update_bytes"] / 1e6),
-            ("accuracy", 100 * output[encoding]["accuracies"][-1]),
-        )
     }
 
 
@@ -180,20 +132,8 @@ def _links(output: Any) -> Results:
     return results
 
 
-def _plain_tcp(output: Any) -> Results:
-    """Extract plain TCP's round time and p2pfl-node's, by congestion control. An incomplete run has no time."""
-    results: Results = {}
-    for control, case in output.items():
-        results[f"{control} tcp_round_s"] = [case["tcp_round_s"]]
-        run = case["runs"]["p2pfl-node"]
-        for key in ("round_s", "to_tcp"):
-            results[f"{control} {key}"] = [run[key]] if run["all_sites"] else []
-    return results
-
-
-def _cost(output: Any) -> Results:
-    keys = ("round_s", "cpu_s", "peak_mb", "models_sent", "models_written")
-    return {f"{name} {key}": _optional(case["current"][key]) for name, case in output.items() for key in keys}
+def _peak_memory(output: Any) -> Results:
+    return {"peak_mb": [output["current"]["peak_mb"]]}
 
 
 def _sizes(output: Any) -> Results:
@@ -224,54 +164,43 @@ def _by_case_and_release(output: Any) -> Results:
     return {f"{case} {key}": values for case, runs in output.items() for key, values in _by_case(runs).items()}
 
 
-_FROZEN_IMAGES = "python -m bench.label_skew frozen-federated frozen-classes frozen-pooled"
 BENCHMARKS: Mapping[str, Benchmark] = {
-    "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
+    "trees": Benchmark("python -m bench.tabular --nine", _by_case, opt_in=True),
     "network": Benchmark("python -m bench.tabular --model network --nine", _by_case, opt_in=True),
     "network_further": Benchmark("python -m bench.tabular --model network --further", _by_case, opt_in=True),
     "network_sites": Benchmark(
         "python -m bench.tabular --model network --tables churn --sites 40", _by_case, opt_in=True
     ),
-    "reading": Benchmark("python -m bench.large_table reading --baseline e975137d", _by_case, opt_in=True),
-    "large_site": Benchmark("python -m bench.large_table site --rows 10000000", _by_case, opt_in=True),
-    "data_check": Benchmark("python -m bench.data_check", _by_case),
+    "large_site": Benchmark("python -m bench.large_table", _by_case, opt_in=True),
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
-    "unedited": Benchmark("python -m bench.unedited --baseline e975137d", _by_case, opt_in=True),
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "validation": Benchmark("python -m bench.validation", _by_case, opt_in=True),
-    "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
-    "tree_sums": Benchmark("python -m bench.tree_sums --baseline e975137d", _by_case_and_release),
-    "tree_round": Benchmark("python -m bench.trees round", _by_case, opt_in=True),
-    "tree_study": Benchmark("python -m bench.trees study", _by_case_and_release, opt_in=True),
-    "label_skew": Benchmark(_FROZEN_IMAGES, _mean_and_range, opt_in=True),
-    "label_skew_cifar": Benchmark(f"{_FROZEN_IMAGES} --data .bench/cifar", _mean_and_range, opt_in=True),
+    "tree_study": Benchmark("python -m bench.trees --tables credit", _by_case_and_release, opt_in=True),
+    "label_skew": Benchmark(
+        "python -m bench.label_skew frozen-federated frozen-classes frozen-pooled", _mean_and_range, opt_in=True
+    ),
     "label_skew_tuned": Benchmark(
         "python -m bench.label_skew tuned-federated tuned-pooled --rounds 10", _mean_and_range, opt_in=True
     ),
-    "image_memory": Benchmark("python -m bench.image_memory", _by_case, opt_in=True),
-    "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
     "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
     "trial_failover": Benchmark("python -m bench.trial_failover", _by_case),
     "history": Benchmark("python -m bench.virtual history", _by_case_and_release),
     "virtual_rounds": Benchmark("python -m bench.virtual rounds", _by_case_and_release),
-    "rounds": Benchmark("python -m bench.rounds DATA --rounds 6 --blocks 2", _rounds),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
-    "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
     "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
-    "plain_tcp": Benchmark("python -m bench.wan --congestion-control bbr cubic", _plain_tcp, opt_in=True),
-    "cost": Benchmark("python -m bench.round_cost --suite", _cost),
-    "sizes": Benchmark("python -m bench.round_cost --sizes --warm-up 1 --rounds 1 --timeout 7200", _sizes, opt_in=True),
-    "exchange": Benchmark("python -m bench.peers.exchange --baseline 9558dad6", _by_case, opt_in=True),
+    "sealed_memory": Benchmark(
+        "python -m bench.round_cost --exchange sealed --mb 400 --nodes 3 --warm-up 1 --rounds 1", _peak_memory
+    ),
+    "sizes": Benchmark(
+        "python -m bench.round_cost --sizes 100 1000 2000 --warm-up 1 --rounds 1 --timeout 7200", _sizes, opt_in=True
+    ),
+    "exchange": Benchmark("python -m bench.peers.exchange", _by_case, opt_in=True),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
-    "exactness": Benchmark("python -m bench.exactness DATA", _exactness, opt_in=True),
     "faults": Benchmark("python -m bench.faults DATA", _faults),
-    "alarms": Benchmark("python -m bench.false_alarms DATA", _false_alarms),
-    "strategies": Benchmark("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
-    "quantization": Benchmark("python -m bench.quantization DATA", dict, opt_in=True),
-    "compression": Benchmark("python -m bench.compression DATA --out OUT", _compression),
+    "alarms": Benchmark("python -m bench.false_alarms DATA --studies 15", _false_alarms),
     "privacy": Benchmark("python -m bench.privacy DATA", _by_case),
-    "private_tables": Benchmark("python -m bench.private_tables DATA", dict, opt_in=True),
-    "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 2 --out OUT", _peers, opt_in=True),
+    "private_tables": Benchmark("python -m bench.private_tables DATA --runs 1", dict, opt_in=True),
+    "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 1 --out OUT", _peers, opt_in=True),
 }

@@ -24,33 +24,16 @@ class Values(tuple[float, ...]):
         return statistics.median(self)
 
     @property
-    def mean(self) -> "Values":
-        """The same values, which tables show with their mean instead."""
-        return _MeanValues(self)
-
-    @property
-    def yes_or_no(self) -> str:
-        """A truth value as a word; a dash if there is none."""
-        if not self:
-            return "–"
-        return "yes" if all(self) else "no"
-
-    @property
-    def _center(self) -> float:
-        return self.median
+    def mean(self) -> float:
+        """The mean."""
+        return statistics.fmean(self)
 
     def __format__(self, format_spec: str) -> str:
         """Format the median, with the range if there are several values; a dash if there are none."""
         if not self:
             return "–"
         spread = f" ({min(self):{format_spec}} to {max(self):{format_spec}})" if len(self) > 1 else ""
-        return f"{self._center:{format_spec}}{spread}"
-
-
-class _MeanValues(Values):
-    @property
-    def _center(self) -> float:
-        return statistics.fmean(self)
+        return f"{self.median:{format_spec}}{spread}"
 
 
 class Measurement(Struct, frozen=True):

@@ -8,40 +8,13 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.study_setup.study_file import load_study
-from bench import invented_table
 from bench.real_cluster import RealCluster
 from bench.releases import Release
-from bench.synthetic_cluster import observe_rounds, temporary_programs
+from bench.synthetic_cluster import temporary_programs
 from bench.trees.runs import SITES, StudyRun, network, read_sent_bytes
 
 STUDY = "trees"
-ROWS = 6000
-WARM_UP = 10
-"""From this round on, trees of every depth are growing, so the histograms have their full size."""
 END_POLL_INTERVAL_S = 0.25
-
-
-def measure_round(release: Release, rounds: int, timeout_s: float, logs: Path | None) -> dict[str, float]:
-    """Return the mean time of a round, and the MB that the busiest site sends in one."""
-    with network() as sites, temporary_programs(logs) as programs:
-        tables = invented_table.write_sites(ROWS, SITES, programs.directory)
-        cluster = RealCluster(programs, release, SITES, sites)
-        _start_study(cluster, tables, invented_table.LABEL, timeout_s)
-        observed = observe_rounds(
-            programs,
-            cluster.commits,
-            lambda: read_sent_bytes(sites),
-            warm_up=WARM_UP,
-            rounds=rounds,
-            timeout_s=timeout_s,
-        )
-    if observed.failure:
-        raise OperatorError(observed.failure)
-    _require_all_sites(observed.updates[WARM_UP:])
-
-    before, after, measured_rounds = observed.span
-    busiest_bytes = max(end - start for start, end in zip(before, after, strict=True))
-    return {"round_s": round(observed.round_s, 2), "busiest_mb": round(busiest_bytes / measured_rounds / 1e6, 2)}
 
 
 def run_study(tables: Sequence[Path], label: str, timeout_s: float, logs: Path | None) -> tuple[StudyRun, Study, bytes]:

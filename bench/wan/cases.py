@@ -55,11 +55,9 @@ def build_links(nodes: int, rates: Sequence[float], outbound_only: Sequence[int]
 
 SUITE: Mapping[str, Case] = {
     "base": Case(10, build_links(5, [50]), flower=get_args(FlowerVariant), compressions=get_args(Encoding)),
-    "large": Case(40, build_links(5, [100]), compressions=("float32", "int8")),
     "ten": Case(10, build_links(10, [20])),
     # Under loss, the congestion control decides the throughput, so this case does not leave it to the machine.
     "lossy": Case(10, build_links(5, [50]), impairment=Impairment(0.03, 0.05), congestion_control="bbr"),
     "uneven": Case(2, build_links(5, [50, 1])),
-    "small": Case(0.1, build_links(5, [100]), impairment=Impairment(0.0, 0.05), congestion_control="bbr"),
     "sealed": Case(10, build_links(5, [50]), exchange="sealed"),
 }

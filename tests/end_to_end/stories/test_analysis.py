@@ -14,9 +14,9 @@ from appliance.evidence import check
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
-from bench.analysis_reference import largest_differences, split_into_sites
 from tests.end_to_end.process.cluster import cli, plan
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.analysis_reference import largest_differences, split_into_sites
 
 WITHIN_S = 120.0
 HEALTH_TERMS = ["lncoins", "lpi", "disea", "idp"]

@@ -10,12 +10,12 @@ import pytest
 
 from appliance.local.experiment import failover, report, table_one
 from appliance.local.experiment.result import Result
-from bench import large_cluster, round_cost, scaling
+from bench import scaling
 from bench.peers.measure import Recovery
 from bench.peers.table import FrameworkResults, as_json
 from bench.results import pages, store
 from bench.results.__main__ import build_command, read_output
-from bench.results.blocks import BLOCKS, COSTS, LINKS
+from bench.results.blocks import BLOCKS, LINKS
 from bench.results.parts import BENCHMARKS
 from bench.results.store import Measurement, Values
 from bench.wan import cases, measure
@@ -96,9 +96,6 @@ def test_scaling_results_are_keyed_by_cluster_size() -> None:
         "5 cpu_s": [0.5],
         "5 mb": [4.0],
     }
-    large = large_cluster.RunResult(10, 7.0, {}, 200.0, 300.0, 0.0, 100.0, 1.0, 900.0, 0.1, 1)
-    values = BENCHMARKS["large"].extract([dataclasses.asdict(large)])
-    assert values == {"10 round_s": [7.0], "10 node_gb": [0.3], "10 trainer_gb": [0.9]}
 
 
 def test_framework_without_recovery_has_no_recovery_time() -> None:
@@ -131,28 +128,9 @@ def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
     }
     measured = {"links": Measurement("", "", BENCHMARKS["links"].extract(output))}
     table = BLOCKS["links"].format_map(measured)
-    assert table.count("| 4.0 | 9.0 | 9.0 | 4 | 0 | 9.0 |") == len(LINKS) - 1
-    assert "20 Mbit/s | – | 9.0 | 9.0 | – | 2 | 9.0 |" in table
+    assert table.count("| 4.0 | 9.0 | 9.0 | 4 | 0 |") == len(LINKS) - 1
+    assert "20 Mbit/s | – | 9.0 | 9.0 | – | 2 |" in table
     assert BLOCKS["link_peers"].format_map(measured).count("| 4.0 | 1.8 |") == 7
-
-
-def test_plain_tcp_table_has_no_time_for_a_run_that_lacks_a_site() -> None:
-    runs = {
-        "bbr": dataclasses.asdict(measure.Result([5, 5], True, round_s=4.0, to_tcp=1.25)),
-        "cubic": dataclasses.asdict(measure.Result([5, 4], False, round_s=3.0, to_tcp=0.94)),
-    }
-    output = {control: {"tcp_round_s": 3.2, "runs": {"p2pfl-node": runs[control]}} for control in runs}
-    figures = BENCHMARKS["plain_tcp"].extract(output)
-    table = BLOCKS["plain_tcp"].format_map({"plain_tcp": Measurement("", "", figures)})
-    assert "| BBR | 3.20 | 4.00 | 1.25 |" in table
-    assert "| CUBIC | 3.20 | – | – |" in table
-
-
-def test_cost_table_shows_every_case() -> None:
-    cost = dataclasses.asdict(round_cost.Cost([3], 0, "", 5.0, 1.5, 1.6, 2.0, 200))
-    figures = BENCHMARKS["cost"].extract({name: {"current": cost} for name in round_cost.SUITE})
-    table = BLOCKS["cost"].format_map({"cost": Measurement("", "", figures)})
-    assert table.count("| 5.0 | 1.50 | 200 | 1.6 | 2.0 |") == len(COSTS)
 
 
 def test_single_value_is_formatted_without_range() -> None:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(
     ("name", "aggregator_s", "all_reduce_s"),
-    [("base", 12.8, 2.56), ("large", 25.6, 5.12), ("ten", 72.0, 7.2), ("uneven", 32.0, 25.6)],
+    [("base", 12.8, 2.56), ("ten", 72.0, 7.2), ("uneven", 32.0, 25.6)],
 )
 def test_bounds(name: str, aggregator_s: float, all_reduce_s: float) -> None:
     case = SUITE[name]
@@ -79,6 +79,6 @@ def test_wan_measures_real_nodes_and_keeps_their_logs(tmp_path: Path) -> None:
 @needs_namespaces
 def test_round_cost_measures_real_nodes() -> None:
     output = run_benchmark("bench.round_cost", "--keep=2")
-    cost = output["custom"]["current"]
+    cost = output["current"]
     assert cost["cpu_s"] > 0
     assert cost["peak_mb"] > 10

@@ -9,8 +9,8 @@ import pytest
 
 from appliance.aggregation.share_comparison import compare_outcome
 from bench.public_tables import load
-from bench.unedited.commands import run_commands, run_paths
-from bench.unedited.tables import write_sites
+from tests.unit.drafting.unedited_commands import run_commands, run_paths
+from tests.unit.drafting.uneven_sites import write_sites
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ def simulate(*frames):
 
 @pytest.mark.release
 @pytest.mark.parametrize("table", ["stevedata/ESSBE5", "causaldata/Mroz"])
-def test_table_of_the_benchmark_runs_on_every_path(table, tmp_path):
+def test_public_table_runs_on_every_path(table, tmp_path):
     outputs = run_paths(tmp_path, write_sites(table, tmp_path), rounds=3)
     assert not [printed for has_run, printed in outputs.values() if not has_run]
 

@@ -12,7 +12,7 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.federation.studies.state_size import describe_unmet_retention
 from appliance.protocol.operator_requests import CommittedChange, SetStudyState
 from appliance.protocol.settings import Models
-from bench.long_lineage import BEST_VERSION, YEAR, Feed, digest_of
+from tests.unit.federation.studies.lineage_feed import BEST_VERSION, YEAR, Feed, digest_of
 
 LIMIT = 40
 

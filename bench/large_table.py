@@ -1,11 +1,17 @@
-"""A site with a large table trains three rounds of trees with two small sites, restarts, and continues."""
+"""A site with a large table trains three rounds of trees with two small sites, restarts, and continues.
 
+Three real nodes run with default timers, on tables from ``bench.mixed_table``. Prints JSON.
+"""
+
+import argparse
 import contextlib
+import json
 import time
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from bench.large_table.step import memory_gb
+from bench import isolation
+from bench.arguments import at_least
 from bench.mixed_table import LABEL, write_table
 from bench.peers.programs import Programs
 from bench.real_cluster import RealCluster
@@ -60,7 +66,7 @@ def _await_round(cluster: RealCluster, number: int) -> float:
     def is_committed() -> bool:
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError, IndexError):  # it has exited
-                peaks_gb.append(memory_gb("VmHWM", process.name))
+                peaks_gb.append(_peak_memory_gb(process))
 
         trained = [commit for commit in cluster.commits() if commit.study_round]
         if any(commit.updates != _SITES for commit in trained):
@@ -69,3 +75,22 @@ def _await_round(cluster: RealCluster, number: int) -> float:
 
     cluster.wait(is_committed, f"round {number}", _TIMEOUT_S, _POLL_INTERVAL_S)
     return max(peaks_gb)
+
+
+def _peak_memory_gb(process: Path) -> float:
+    _, _, rest = (process / "status").read_text().partition("VmHWM:")
+    return int(rest.split()[0]) * 1024 / 1e9
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser("python -m bench.large_table", description=__doc__)
+    parser.add_argument("--rows", type=at_least(10_000), default=10**6, help="the smaller table has a tenth of them")
+    arguments = parser.parse_args()
+
+    isolation.enter_namespaces("bench.large_table")
+    report = {"small": measure(arguments.rows // 10), "large": measure(arguments.rows)}
+    print(json.dumps(report, indent=2))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,12 +1,6 @@
-"""Feeds the replicated state with a year of rounds, and reports the time, the peak memory and the snapshot size.
+"""Feeds the replicated state with rounds, without nodes."""
 
-Usage: python -m bench.long_lineage [--versions N] [--studies N] [--sites N] [--classes N]
-"""
-
-import argparse
 import hashlib
-import resource
-import time
 
 from msgspec.structs import replace
 
@@ -14,7 +8,7 @@ from appliance.common.ids import compute_digest
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import ClassResults, GlobalModel, MaskedSum, Metrics, RoundTimes
 from appliance.protocol.operator_requests import CommittedChange, StartStudy
-from appliance.protocol.settings import Models, Privacy
+from appliance.protocol.settings import Privacy
 from appliance.protocol.study import InitialModel, Study
 
 YEAR = 525_600
@@ -64,33 +58,3 @@ class Feed:
 
 def digest_of(name, version):
     return compute_digest(f"{name} {version}".encode())
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    for option, default in (("versions", YEAR), ("studies", 1), ("sites", 40), ("classes", 2)):
-        parser.add_argument(f"--{option}", type=int, default=default)
-    arguments = parser.parse_args()
-    feed, largest, slowest_s, started = Feed(arguments.sites, arguments.classes), 0, 0.0, time.process_time()
-    for name in (f"study{number}" for number in range(arguments.studies)):
-        assert not feed.start(name)
-        for _ in range(arguments.versions // arguments.studies):
-            before = time.process_time()
-            feed.commit(name)
-            slowest_s = max(slowest_s, time.process_time() - before)
-            if feed.studies.next_round % 5000 == 4999:
-                largest = max(largest, len(feed.studies.encode()))
-    print(f"{feed.studies.next_round} versions: {time.process_time() - started:.0f} s of CPU time")
-    print(f"slowest commit: {slowest_s:.2f} s")
-    print(f"peak memory: {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB")
-    print(f"largest snapshot: {largest / 2**20:.1f} MiB")
-    for name, state in list(feed.studies.by_name.items())[-3:]:
-        lineage = state.lineage
-        print(
-            f"{name}: {len(lineage.models)} entries, retention limit {state.retention_limit}, best version "
-            f"{lineage.best[0].version}, {len(lineage.retained_models(Models(daily=365)))} models with daily = 365"
-        )
-
-
-if __name__ == "__main__":
-    main()

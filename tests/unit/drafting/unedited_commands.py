@@ -1,12 +1,7 @@
-"""Runs a user's commands on the sites' tables, with the release that is on the Python path.
-
-Usage: python -m bench.unedited.commands FOLDER LABEL [FOLDER LABEL ...]. It writes outputs.json into each folder.
-"""
+"""Drafts and simulates studies on the sites' tables, without editing them."""
 
 import contextlib
-import json
 import logging
-import sys
 import tomllib
 from pathlib import Path
 from unittest import mock
@@ -16,14 +11,10 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main as cli
 from appliance.cli.study import new_drafter
+from appliance.consent.publications import Publications
 from appliance.local.simulation.simulation import Simulation
 from appliance.sdk.views.datasets import SiteDatasets
 from appliance.trainer.tabular.predict import predict
-
-if Path(new_drafter.__file__).parents[2].joinpath("consent").is_dir():
-    from appliance.consent.publications import Publications
-else:  # release 0.5
-    from appliance.config.publications import Publications
 
 CONFIGS = [f"sites/node{site}/node.toml" for site in range(3)]
 Output = tuple[bool, str]
@@ -82,8 +73,3 @@ def run_paths(folder: Path, label: str, rounds: int = 0) -> dict[str, Output]:
         outputs["described trees"] = draft_and_simulate("described", *trees, "--from-descriptions", rounds=8)
         outputs["described table 1"] = draft_and_simulate("two", "--template=statistics", "--from-descriptions")
     return outputs
-
-
-if __name__ == "__main__":
-    for folder, label in zip(map(Path, sys.argv[1::2]), sys.argv[2::2], strict=True):
-        (folder / "outputs.json").write_text(json.dumps(run_paths(folder, label)))
