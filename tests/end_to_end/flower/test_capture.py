@@ -1,6 +1,7 @@
 """``study new --flower`` refuses by name what a study can't reproduce, and writes nothing then."""
 
 import json
+import re
 import shutil
 import subprocess
 import tomllib
@@ -75,7 +76,7 @@ def test_server_momentum_is_identified_and_simulated(tmp_path):
     (tmp_path / "app.toml").write_text(text.replace('sites = ["a", "b", "c", "d"]', ""))
     status, output = run(tmp_path, "simulate", "app.toml", "--python", OLDEST, "--rounds", "2", *sites)
     assert status == 0, output
-    *_, first, _, second = output.partition("Differences from")[0].split()
+    first, second = re.findall(r"\s[12] +(\d+\.\d{4})\s", output.partition("after round")[2])
     assert float(second) < float(first)
 
 

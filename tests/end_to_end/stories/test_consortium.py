@@ -198,7 +198,7 @@ def test_consortium_founds_trains_admits_renews_and_audits(organizations, tmp_pa
 
     for site, study in ((delta, "first"), (eastern, "second")):
         site.run(f"evidence {study} --out evidence.json")
-        site.run(f"model export latest --study {study} --out model.safetensors")
+        site.run(f"model export latest --study {study} --format committed --out model.safetensors")
         for name in ("evidence.json", "model.safetensors"):
             (tmp_path / name).write_bytes(site.read(name))
         report = check.check(tmp_path / "evidence.json", founding_file, [tmp_path / "model.safetensors"])
