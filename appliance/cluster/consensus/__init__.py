@@ -1,1 +1,1 @@
-"""The I/O adapter for ``raft``: it connects the core to the disk, the clock and the consensus streams."""
+"""The consensus engines: the adapter that connects ``raft`` to the disk, the clock and the streams, and raftos."""

@@ -1,1 +1,1 @@
-"""The built-in task for directories of images, with one subdirectory for each class."""
+"""The built-in task for images, whose classes come from subdirectories or a table."""
