@@ -11,7 +11,7 @@ training, with its standard error.
 Datasets:
 hospitals: heart disease in patients of four hospitals (bench/hospitals/README.md).
 clinics: breast cancer in 569 biopsies (Wolberg, Mangasarian, Street 1995, from scikit-learn), split among a screening
-centre, a hospital and a small clinic.
+center, a hospital and a small clinic.
 clinics-weighted: the same after 3 rounds instead of 15, with class weights of 1 and 5, which the log loss uses too.
 banks: synthetic payments from ``demo --story fraud``, 5,000 for each of five banks; the test sets have all fraud types.
 """

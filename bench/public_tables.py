@@ -45,9 +45,8 @@ FURTHER = {
     "colleges": ("ISLR/College", "Outstate", "Enroll"),
 }
 """Tables that were listed before any model ran on them, and that chose no setting."""
-REGRESSIONS = ("ames", "diamonds", "wages", "concrete", "saratoga")
 FLOWER_TABLES = ("caravan", "churn", "credit")
-"""The tables on which the results compare trees with Flower's XGBoost."""
+"""The default tables of ``bench.trees``."""
 
 
 def load(source):

@@ -47,11 +47,11 @@ PRIVATE_STUDIES = {
     "network 3": "Network, epsilon 3",
 }
 PEERS = {
-    "ours-sum": "p2pfl-node, settings from `init`",
+    "ours-sum": "p2pfl-node, secure aggregation",
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
     "flower-legacy": flower_legacy.FlowerLegacy.title.replace("start_server", "`start_server`"),
     "flower": flower.Flower.title,
-    "floor": "plain PyTorch, without any exchange",
+    "floor": "plain PyTorch, training only",
 }
 EXCHANGES = {
     "current": "p2pfl-node",
@@ -79,6 +79,8 @@ TREE_STUDIES = {
     "flower": f"Flower {flower.VERSION}, XGBoost bagging",
     "flower-scaled": "the same with `scaled-lr`",
 }
+UNTIMED = ("network_further", "network_sites", "label_skew", "label_skew_tuned")
+"""Blocks of model quality, which does not depend on the machine's speed. The page does not name their machine."""
 
 
 def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -107,15 +109,16 @@ BLOCKS: Mapping[str, str] = {
 96.04 % in [the paper](#paper-and-license) |
 | Median time to elect a new leader after a crash, over loopback | **{failover[leader_s]:.2f} s** | 20 s in the paper |
 | Time from a leader's crash to the next model, with a small model, over loopback | \
-**{trial_failover[current model_s]:.1f} s** | none in Flower until its server is restarted |
+**{trial_failover[current model_s]:.1f} s** | Flower stops until its server is restarted |
 | Round of a small PyTorch network, with five sites on one machine | \
 **{peers[ours-sum round_s]:.1f} s** with secure aggregation | \
 {peers[flower-legacy round_s]:.1f} s without it in Flower's `start_server` |
 | Peak memory to aggregate a 100 MB model | **{exchange[current peak_mb]:,.0f} MB** at each node | \
-{exchange[nvflare peak_mb]:,.0f} MB at NVFlare's server |
+{exchange[nvflare peak_mb]:,.0f} MB at NVFlare's server, with its defaults |
 | Time to exchange a 10 MB model among five sites at 50 Mbit/s | \
 **{links[base p2pfl-node round_s]:.1f} s** with secure aggregation | \
-{links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
+{links[base flower-start_server round_s]:.1f} s without it in Flower with the server at one site, or \
+{links[base flower-fast_server round_s]:.1f} s on its own fast link |
 """,
     "trees": _loss_table(
         {"Trees": ("trees", "global"), "Network": ("network", "global"), "Local-only": ("trees", "alone")},
@@ -233,8 +236,8 @@ BLOCKS: Mapping[str, str] = {
         (
             "",
             "Seconds per round",
-            "Bound, one aggregator",
-            "Bound, all-reduce",
+            "Estimate, one aggregator",
+            "Estimate, all-reduce",
             "Fewest sites in a round",
             "Elections",
         ),
@@ -372,12 +375,11 @@ BLOCKS: Mapping[str, str] = {
         ),
     ),
     "peers": _table(
-        ("", "Seconds per round", "Total memory, MB", "MB per round", "Seconds to the next model after a kill"),
+        ("", "Seconds per round", "MB per round", "Seconds to the next model after a kill"),
         (
             (
                 label,
                 f"{{peers[{key} round_s]:.2f}}",
-                f"{{peers[{key} pss_mb]:,.0f}}",
                 f"{{peers[{key} mb_a_round]:.1f}}",
                 f"{{peers[{key} next_model_s]:.1f}}",
             )

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
-from bench.results.blocks import BLOCKS
+from bench.results.blocks import BLOCKS, UNTIMED
 from bench.results.store import ROOT, Store
 
 PLACEHOLDER = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -35,7 +35,9 @@ def render(text: str, store: Store, blocks: Mapping[str, str] = BLOCKS) -> str:
             return f"{match[1]}{default_machine}\n{match[3]}"
         content = EMPTY_ROW.sub("", blocks[name].strip().format_map(store) + "\n")
         if name in store:
-            machine_note = "" if store[name].machine == default_machine else f", on {store[name].machine}"
+            machine_note = ""
+            if store[name].machine != default_machine and name not in UNTIMED:
+                machine_note = f", on {store[name].machine}"
             content += f"\n`{store[name].command}`{machine_note}\n"
         return f"{match[1]}{content}{match[3]}"
 

@@ -108,7 +108,7 @@ def _peers(output: Any) -> Results:
     """Extract each framework's summary. Recovery times are omitted if any recovery timed out."""
     results: Results = {}
     for key, entry in output.items():
-        for name in ("round_s", "pss_mb", "mb_a_round"):
+        for name in ("round_s", "mb_a_round"):
             results[f"{key} {name}"] = [entry["figures"][name]] if entry["figures"] else []
         seconds = [recovery["next_model_s"] for recovery in entry["recoveries"]]
         results[f"{key} next_model_s"] = [] if None in seconds else seconds

@@ -1,4 +1,4 @@
-"""What is measured: the model, the links, and the lower bounds that follow from them."""
+"""What is measured: the model, the links, and the transfer times that follow from them."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
