@@ -120,7 +120,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.node }} differs from the others by {{ $value | humanizeDuration }}"
-          description: "Compare the clocks (timedatectl) and enable time synchronisation on each machine. Certificates and training hours depend on them."
+          description: "Compare the clocks (timedatectl) and enable time synchronization on each machine. Certificates and training hours depend on them."
 
       - alert: P2pflCertificateExpires
         expr: >-

@@ -66,7 +66,7 @@ def validation_minimum_risks(study: Study) -> Iterator[str]:
         yield "A metric can then be the exact result of one person."
     else:
         yield (
-            "A mean of so few samples can reveal one person's result, such as a missed tumour. Whoever knows the "
+            "A mean of so few samples can reveal one person's result, such as a missed tumor. Whoever knows the "
             "other samples can compute that result exactly."
         )
 

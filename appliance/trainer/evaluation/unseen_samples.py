@@ -56,15 +56,13 @@ def leave_out_trained(labels: NDArray[np.int64], comparison: Comparison, noun: s
     ``comparison`` covers the samples that have a label.
     """
     if comparison.trained.all():
-        yield warning_line(
-            f"all labelled {noun} or their groups trained the model, so these results are too optimistic"
-        )
+        yield warning_line(f"all labeled {noun} or their groups trained the model, so these results are too optimistic")
         return
 
     left_out = np.flatnonzero(labels >= 0)[~comparison.untrained]
     labels[left_out] = -1
     if not comparison.untrained.any():
-        reason = comparison.obstacle or f"all labelled {noun} may have trained the model"
+        reason = comparison.obstacle or f"all labeled {noun} may have trained the model"
         yield warning_line(
             f"the labels are not compared with the predictions: {reason}. "
             f"For metrics, predict a file with only new {noun}"

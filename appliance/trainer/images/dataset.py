@@ -368,7 +368,7 @@ def _require_enough_images(training_count: int, data: Data) -> None:
     shard_noun = "shards" if data.shards > 1 else "shard"
     raise SmallCohortError(
         f"{data.path}: the split gives {training_count} training images, too few for {data.shards} {shard_noun}; it "
-        "needs more labelled images or groups, or a separate directory (held_out in node.toml)"
+        "needs more labeled images or groups, or a separate directory (held_out in node.toml)"
     )
 
 

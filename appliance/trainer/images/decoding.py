@@ -141,7 +141,7 @@ def _require_full_range(upper_bits: Image.Image, bit_depth: BitDepth) -> None:
         if not is_nearly_black:
             return
     raise ImageError(
-        "has 16-bit colour or alpha, of which only the upper 8 bits can be read; that needs values over the "
+        "has 16-bit color or alpha, of which only the upper 8 bits can be read; that needs values over the "
         "whole range, and bit_depth = 16. Convert it to 8 bits, or to 16-bit grey"
     )
 

@@ -242,7 +242,7 @@ class TableRows:
 
         lines = []
         if column in self._labels:
-            lines.append(f"{column}: labelled {self._labels[column]}")
+            lines.append(f"{column}: labeled {self._labels[column]}")
         for value, count in counts.items():
             label = self._labels.get(f"{column}={value}")
             name = f"{value} ({label})" if label else f"{value} (no label)"

@@ -75,7 +75,7 @@ def cohort_report(table: Table, options: Options, labelled: Mask) -> Iterator[st
 
     total = int(labelled.sum())
     left_out = int(np.sum(labelled & ~table.in_cohort))
-    yield f"the cohort has {total - left_out} of {total} labelled rows"
+    yield f"the cohort has {total - left_out} of {total} labeled rows"
     # No error: a site that failed for one such row, but not for none, would disclose that row.
     if is_few(left_out):
         yield warning_line(f"the cohort lacks only {left_out} of the rows, which a study of all rows would reveal")

@@ -282,7 +282,7 @@ class SampleChecker:
         if self.task.multi_label:
             return f"; a missing label is NaN or {IGNORE_INDEX}, and a custom loss must leave it out"
         if self.task.classes:
-            return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0"
+            return f"; mark an unlabeled sample with {IGNORE_INDEX}, or set classes = 0"
         return ""
 
     def _explain_exception(self, features: Nested, targets: Nested) -> str:

@@ -72,7 +72,7 @@ argument_specs:
       p2pfl_node_require_time_sync:
         type: bool
         default: true
-        description: Whether to fail on a machine whose clock is not synchronised.
+        description: Whether to fail on a machine whose clock is not synchronized.
       p2pfl_node_require_ping:
         type: bool
         default: true

@@ -22,7 +22,7 @@
     {{ p2pfl_node_rules_now.stdout_lines | select('search', ' port port="' ~ p2pfl_node_mesh_port ~ '" protocol="tcp" accept$')
        | difference(p2pfl_node_rules) }}
 
-- name: Close the port that release 0.1 needed
+- name: Close the unused UDP port
   ansible.posix.firewalld:
     rich_rule: "{{ item }}"
     state: disabled

@@ -61,7 +61,7 @@
       No repository on this machine provides python{{ p2pfl_node_python_version }}; RHEL's AppStream has 3.11 since 8.8 and 9.2,
       and 3.12 since 8.10 and 9.4. Set p2pfl_node_python_version to the version that your packages were built for
 
-- name: Check that the clock is synchronised
+- name: Check that the clock is synchronized
   when: p2pfl_node_require_time_sync
   ansible.builtin.command: timedatectl show --property NTPSynchronized --value
   check_mode: false

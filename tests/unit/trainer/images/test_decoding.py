@@ -86,7 +86,7 @@ def test_16_bit_colour_is_read_only_over_the_whole_range(tmp_path):
     np.testing.assert_allclose(read_image(path, 16, 16)[0][:, 0, 0], (1, 0, 0.2))
     path.write_bytes(png(1, 1, 16, 2, b"\0" + struct.pack(">3H", 4095, 0, 819)))
     for depth in (12, 16):
-        with pytest.raises(ImageError, match="16-bit colour"):
+        with pytest.raises(ImageError, match="16-bit color"):
             read_image(path, 16, depth)
 
 

@@ -92,7 +92,7 @@ def test_12_bit_colour_in_ppm_needs_its_own_maximum(tmp_path):
     assert read_image(path, 16, 16)[0].max() == 1
 
     path.write_bytes(b"P6 1 1 65535\n" + struct.pack(">3H", 4095, 0, 0))
-    with pytest.raises(ImageError, match="16-bit colour"):
+    with pytest.raises(ImageError, match="16-bit color"):
         read_image(path, 16, 16)
 
 
@@ -101,7 +101,7 @@ def test_16_bit_colour_in_jpeg_2000_is_recognized(tmp_path):
     assert read_image(path, 16, 12)[0].max() == 1
 
     path.write_bytes(path.read_bytes().replace(b"\x07\x01\x01" * 3, b"\x0f\x01\x01" * 3))
-    with pytest.raises(ImageError, match="16-bit colour"):
+    with pytest.raises(ImageError, match="16-bit color"):
         read_image(path, 16, 12)
 
 
