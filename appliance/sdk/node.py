@@ -194,7 +194,8 @@ log = logging.getLogger(__name__)
 class Node:
     """Client for the local node: the Python equivalent of ``p2pfl-node study``.
 
-    Every method raises OperatorError if the operation fails, and NodeGoneError if the node does not respond.
+    Every method raises OperatorError if the operation fails. Those that run no command raise its subclass
+    NodeGoneError if the node does not respond.
     """
 
     def __init__(self, config: Path | str | None = None) -> None:
