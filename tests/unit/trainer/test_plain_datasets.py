@@ -106,6 +106,19 @@ def test_own_loop_gets_what_its_task_has_passed(training):
     assert isinstance(task.held_out, Stored)
 
 
+def test_check_names_the_loader_of_an_own_loop():
+    class OwnLoop(CustomTask):
+        def fit(self, network, settings, tell):
+            pass
+
+    task = OwnLoop(partial(nn.Linear, 4, 4), held_out=TENSORS, classes=4)
+    task.training = DataLoader(TENSORS)
+    trainer = Trainer(SETTINGS, task)
+
+    with pytest.raises(OperatorError, match=r"loader\.dataset"):
+        trainer.dry_run(trainer.initial_model())
+
+
 @pytest.mark.parametrize(
     ("value", "cause"),
     [
