@@ -118,7 +118,7 @@ BLOCKS: Mapping[str, str] = {
 | Time to exchange a 10 MB model among five sites at 50 Mbit/s | \
 **{links[base p2pfl-node round_s]:.1f} s** with secure aggregation | \
 {links[base flower-start_server round_s]:.1f} s without it in Flower with the server at one site, or \
-{links[base flower-fast_server round_s]:.1f} s on its own fast link |
+{links[base flower-fast_server round_s]:.1f} s with the server on its own fast link |
 """,
     "trees": _loss_table(
         {"Trees": ("trees", "global"), "Network": ("network", "global"), "Local-only": ("trees", "alone")},

@@ -142,7 +142,7 @@ def _require_full_range(upper_bits: Image.Image, bit_depth: BitDepth) -> None:
             return
     raise ImageError(
         "has 16-bit color or alpha, of which only the upper 8 bits can be read; that needs values over the "
-        "whole range, and bit_depth = 16. Convert it to 8 bits, or to 16-bit grey"
+        "whole range, and bit_depth = 16. Convert it to 8 bits, or to 16-bit gray"
     )
 
 
