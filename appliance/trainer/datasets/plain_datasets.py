@@ -35,21 +35,12 @@ def wrap_datasets(task: Task) -> Task:
     """
     for attribute, set_name in _SET_NAMES.items():
         dataset = getattr(task, attribute)
-        if _has_batches(dataset):
+        if callable(getattr(dataset, "batches", None)):
             continue
-        problem = _find_problem(dataset)
-        if problem and attribute == "training" and task.has_own_loop:  # only its ``fit`` must understand the value
-            continue
-        if problem:
+        if problem := _find_problem(dataset):
             raise OperatorError(f"the task {task.name}: its {set_name} is {problem}")
         setattr(task, attribute, _PlainDataset(dataset))
     return task
-
-
-def require_training_dataset(task: Task) -> None:
-    """Raise OperatorError if only the task's own ``fit`` can read its training set, so that nothing can check it."""
-    if not _has_batches(task.training):
-        raise OperatorError(f"the task {task.name}: its training set is {_find_problem(task.training)}")
 
 
 @contextlib.contextmanager
@@ -65,10 +56,6 @@ def unwrapped_datasets(task: Task) -> Iterator[None]:
             if getattr(task, name) is wrapper._dataset:
                 setattr(task, name, wrapper)
         wrap_datasets(task)  # ``fit`` may have replaced one
-
-
-def _has_batches(dataset: object) -> bool:
-    return callable(getattr(dataset, "batches", None))
 
 
 def _find_problem(dataset: object) -> str:

@@ -90,8 +90,8 @@ def test_hooks_can_still_use_the_dataset():
         assert torch.equal(features, FEATURES[list(indices)])
 
 
-@pytest.mark.parametrize("training", [Pairs(), DataLoader(TENSORS)], ids=["dataset", "loader"])
-def test_own_loop_gets_what_its_task_has_passed(training):
+def test_own_loop_gets_what_its_task_has_passed():
+    training = Pairs()
     seen = []
 
     class OwnLoop(CustomTask):
@@ -106,17 +106,16 @@ def test_own_loop_gets_what_its_task_has_passed(training):
     assert isinstance(task.held_out, Stored)
 
 
-def test_check_names_the_loader_of_an_own_loop():
+def test_own_loop_is_not_weighted_by_the_batches_of_a_loader():
     class OwnLoop(CustomTask):
         def fit(self, network, settings, tell):
             pass
 
     task = OwnLoop(partial(nn.Linear, 4, 4), held_out=TENSORS, classes=4)
     task.training = DataLoader(TENSORS)
-    trainer = Trainer(SETTINGS, task)
 
     with pytest.raises(OperatorError, match=r"loader\.dataset"):
-        trainer.dry_run(trainer.initial_model())
+        Trainer(SETTINGS, task)
 
 
 @pytest.mark.parametrize(
