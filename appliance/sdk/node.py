@@ -506,7 +506,7 @@ class Node:
         printed, _, encoded = output.partition(FRAME_SEPARATOR)
         summary, _, encoded_fields = printed.partition(FIELDS_SEPARATOR)
         text = summary.decode(errors="replace").strip()
-        fields = msgspec.json.decode(encoded_fields or b"{}")  # a command of release 0.6 prints none
+        fields = msgspec.json.decode(encoded_fields or b"{}")  # an older command prints none
         is_unnoticed = fields.get("personalized") and out is not None  # a path can't say so
         log.log(logging.WARNING if is_unnoticed else logging.INFO, "%s", text)
         if out is not None:
