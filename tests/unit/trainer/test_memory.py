@@ -1,6 +1,7 @@
 """The trainer makes no needless copies of a large model."""
 
 import ctypes
+import multiprocessing
 import re
 import threading
 from collections.abc import Callable
@@ -63,31 +64,40 @@ def peak_in_models(run: Callable[[], object]) -> float:
     return (_memory("VmHWM") - before) / MODEL_BYTES
 
 
-@pytest.fixture
-def trainer() -> Trainer:
+def in_new_process(function, *arguments):
+    """Return a call's result. Earlier tests leave gaps in the heap, in which glibc would place and keep a model."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.apply(function, arguments)
+
+
+def create_trainer() -> Trainer:
     trainer = Trainer(STUDY.training, Wide(), Machine(device="cpu"))
     trainer.train(trainer.initial_model(), round=0, stop=threading.Event())  # loads PyTorch's kernels
     return trainer
 
 
-def test_loading_model_is_exact_and_makes_no_copy(trainer: Trainer) -> None:
+def test_loading_model_is_exact_and_makes_no_copy() -> None:
+    trainer = create_trainer()
     weights = np.random.default_rng(0).random((WIDTH, WIDTH), np.float32)
     model = serialize({"weight": weights}, trainer.layout)
     assert peak_in_models(lambda: trainer.network.load(model)) < 0.5
     assert np.array_equal(parse(trainer.network.to_bytes(), trainer.layout)["weight"], weights)
 
 
-@pytest.mark.release
-def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(trainer: Trainer, tmp_path: Path) -> None:
-    session = Session(trainer, 0.5, tmp_path, iter(range(1000)).__next__)  # a checkpoint is due after every batch
+def measure_round_with_checkpoints(directory: Path) -> float:
+    trainer = create_trainer()
+    session = Session(trainer, 0.5, directory, iter(range(1000)).__next__)  # a checkpoint is due after every batch
     order = WorkOrder("train", 1, BASE, STUDY)
-    assert peak_in_models(lambda: session.execute(order, trainer.network.to_bytes, lambda *_: "")) < 3.5
+    return peak_in_models(lambda: session.execute(order, trainer.network.to_bytes, lambda *_: ""))
+
+
+@pytest.mark.release
+def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(tmp_path: Path) -> None:
+    assert in_new_process(measure_round_with_checkpoints, tmp_path) < 3.5
     assert list(tmp_path.glob("study-*"))
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(("settings", "limit"), [({}, 3.6), ({"max_grad_norm": 1e-3}, 3.85)])
-def test_later_rounds_of_a_deep_network_need_no_further_copy(settings: dict[str, float], limit: float) -> None:
+def measure_later_rounds(settings: dict[str, float]) -> float:
     task = Deep()
     for name, value in settings.items():
         setattr(task, name, value)
@@ -98,16 +108,22 @@ def test_later_rounds_of_a_deep_network_need_no_further_copy(settings: dict[str,
 
     train_round()  # loads PyTorch's kernels
     ctypes.CDLL(None).malloc_trim(0)
-    assert peak_in_models(lambda: [train_round() for _ in range(2)]) < limit
+    return peak_in_models(lambda: [train_round() for _ in range(2)])
 
 
 @pytest.mark.release
-def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
-    session = Session(trainer, 300.0, tmp_path, lambda: 0.0, report_interval_s=0.0)
+@pytest.mark.parametrize(("settings", "limit"), [({}, 3.6), ({"max_grad_norm": 1e-3}, 3.85)])
+def test_later_rounds_of_a_deep_network_need_no_further_copy(settings: dict[str, float], limit: float) -> None:
+    assert in_new_process(measure_later_rounds, settings) < limit
+
+
+def check_resumed_round(directory: Path) -> None:
+    trainer = create_trainer()
+    session = Session(trainer, 300.0, directory, lambda: 0.0, report_interval_s=0.0)
     order, before, held = WorkOrder("train", 1, BASE, STUDY), _memory("VmRSS"), []
     session.execute(order, trainer.network.to_bytes, lambda fraction, _: "pause" if fraction else "")
     anonymous = _memory("RssAnon")
-    checkpoint = open_store(tmp_path, STUDY).load()
+    checkpoint = open_store(directory, STUDY).load()
     assert len(checkpoint.tensors) > 3 * MODEL_BYTES
     assert _memory("RssAnon") - anonymous < MODEL_BYTES / 2, "the checkpoint is mapped, not read"
     del checkpoint
@@ -120,3 +136,8 @@ def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) ->
     session.execute(order, trainer.network.to_bytes, report)
     assert [fraction for fraction, _ in held] == [2 / 3, 1.0]
     assert max(models for _, models in held) < 2.5, "between mini-batches, only Adam's two moments are held"
+
+
+@pytest.mark.release
+def test_resumed_round_frees_its_checkpoint(tmp_path: Path) -> None:
+    in_new_process(check_resumed_round, tmp_path)
