@@ -1,14 +1,14 @@
-"""``python -m tests.security.anonymity``: prints the tables of docs/internals/threats.md."""
+"""``python -m tests.security.anonymity``: prints the figures of docs/internals/threats.md, in about ten minutes."""
 
 import argparse
 import random
 
 from tests.security.anonymity.leader import CuriousAggregator
-from tests.security.anonymity.observe import Experiment, equal_speeds, observe, unequal_speeds
+from tests.security.anonymity.observe import Experiment, observe, unequal_speeds
 from tests.security.anonymity.relays import expected_success_rate, measure_success_rate
 
 WINDOW_S = 0.6
-ROUTING_MODES = (("none", False, False), ("direct", True, False), ("broadcast", True, True))
+DEFENSES = (("the window alone", False, WINDOW_S), ("routing alone", True, 0.0), ("both", True, WINDOW_S))
 
 
 def main() -> None:
@@ -19,26 +19,14 @@ def main() -> None:
     arguments = parser.parse_args()
     updates, seed = arguments.updates, arguments.seed
     print(f"{updates} updates per row; window {WINDOW_S:g} s. Authors identified by the aggregator, in percent:\n")
-    print("| nodes | machines | routing | window | all features | last hop only | timing only | chance |")
-    print("|---|---|---|---|---|---|---|---|")
+    print("| nodes | defense | identified | chance |")
+    print("|---|---|---|---|")
     for nodes in (5, 10):
-        for machines, training_s in (("equal", equal_speeds), ("uneven", unequal_speeds)):
-            for routing, anonymous_routing, broadcast in ROUTING_MODES:
-                for window_s in (0.0, WINDOW_S):
-                    observed = observe(
-                        Experiment(nodes, anonymous_routing, broadcast, window_s, training_s), 2 * updates, seed
-                    )
-                    train_set, test_set = observed[:updates], observed[updates:]
-                    rates = [
-                        CuriousAggregator(train_set, use_last_hop=deliverers, use_timing=times).success_rate(test_set)
-                        for deliverers, times in ((True, True), (True, False), (False, True))
-                    ]
-                    cells = " | ".join(f"{100 * rate:.1f}" for rate in rates)
-                    window = "yes" if window_s else "no"
-                    print(
-                        f"| {nodes} | {machines} | {routing} | {window} | {cells} | {100 / (nodes - 1):.1f} |",
-                        flush=True,
-                    )
+        for defense, anonymous_routing, window_s in DEFENSES:
+            experiment = Experiment(nodes, anonymous_routing, window_s, unequal_speeds)
+            observed = observe(experiment, 2 * updates, seed)
+            rate = CuriousAggregator(observed[:updates]).success_rate(observed[updates:])
+            print(f"| {nodes} | {defense} | {100 * rate:.1f} | {100 / (nodes - 1):.1f} |", flush=True)
     print("\nAn aggregator that colludes with relays (100,000 routes per row, ignoring timing), in percent:\n")
     print("| nodes | colluders | identified | theory | chance among honest nodes |")
     print("|---|---|---|---|---|")

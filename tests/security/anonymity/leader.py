@@ -22,15 +22,9 @@ _WORST: tuple[float, tuple[NodeName, ...]] = (-math.inf, ())
 
 
 class CuriousAggregator:
-    """Estimates ``P(deliverer | author)`` and ``P(time | author)`` by counting.
+    """Estimates ``P(deliverer | author)`` and ``P(time | author)`` by counting."""
 
-    Args:
-        use_last_hop, use_timing: the features available to the attacker.
-    """
-
-    def __init__(self, train_set: Sequence[Delivered], *, use_last_hop: bool = True, use_timing: bool = True) -> None:
-        self._use_last_hop = use_last_hop
-        self._use_timing = use_timing
+    def __init__(self, train_set: Sequence[Delivered]) -> None:
         times = sorted(delivered.since_s for delivered in train_set)
         self._edges = [times[len(times) * index // NUM_BINS] for index in range(1, NUM_BINS)]
         self._deliverers = _FrequencyTable((update.author, update.deliverer) for update in train_set)
@@ -63,12 +57,9 @@ class CuriousAggregator:
         return next(iter(best.values()))[1]
 
     def _score(self, delivered: Delivered, author: NodeName) -> float:
-        score = 0.0
-        if self._use_last_hop:
-            score += self._deliverers.log_probability(author, delivered.deliverer)
-        if self._use_timing:
-            score += self._time_bins.log_probability(author, self._time_bin(delivered))
-        return score
+        last_hop = self._deliverers.log_probability(author, delivered.deliverer)
+        timing = self._time_bins.log_probability(author, self._time_bin(delivered))
+        return last_hop + timing
 
     def _time_bin(self, delivered: Delivered) -> int:
         return bisect_right(self._edges, delivered.since_s)

@@ -36,13 +36,11 @@ class Experiment:
 
     Attributes:
         anonymous_routing: updates take an anonymous route; otherwise they go straight to the aggregator.
-        broadcast: the last node of the route sends to all nodes; otherwise only to the aggregator.
         window_s: updates are released together, within this time; with 0, each as soon as it is ready.
     """
 
     nodes: int
     anonymous_routing: bool
-    broadcast: bool
     window_s: float
     training_s: TrainingTime
 
@@ -61,7 +59,7 @@ def observe(experiment: Experiment, updates: int, seed: int) -> list[Delivered]:
 
 
 async def _observe(experiment: Experiment, updates: int, seed: int, directory: Path) -> list[Delivered]:
-    delivery = Delivery(mode="broadcast" if experiment.broadcast else "direct", window_s=experiment.window_s)
+    delivery = Delivery(window_s=experiment.window_s)
     async with running(
         directory,
         nodes=experiment.nodes,

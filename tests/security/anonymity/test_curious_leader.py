@@ -1,6 +1,6 @@
 """The aggregator identifies authors no better than the Crowds analysis predicts, unless routing or the window is off.
 
-``python -m tests.security.anonymity`` covers more settings, with thousands of updates.
+``python -m tests.security.anonymity`` also covers ten nodes, with more updates.
 """
 
 import random
@@ -22,20 +22,20 @@ def success_rate(experiment: Experiment, num_train: int, updates: int) -> float:
 
 
 def test_anonymous_routing_with_window_limits_attacker_to_chance() -> None:
-    experiment = Experiment(5, anonymous_routing=True, broadcast=False, window_s=0.6, training_s=unequal_speeds)
+    experiment = Experiment(5, anonymous_routing=True, window_s=0.6, training_s=unequal_speeds)
     assert success_rate(experiment, num_train=60, updates=240) < 1 / 4 + MARGIN
 
 
 def test_direct_delivery_reveals_every_author() -> None:
     """Positive control: the attack works without anonymous routing."""
-    experiment = Experiment(5, anonymous_routing=False, broadcast=False, window_s=0.6, training_s=equal_speeds)
+    experiment = Experiment(5, anonymous_routing=False, window_s=0.6, training_s=equal_speeds)
     assert success_rate(experiment, num_train=20, updates=20) == 1.0
 
 
 @pytest.mark.release
 def test_timing_reveals_authors_without_release_window() -> None:
     """Anonymous routing alone hides nothing from an aggregator that knows each machine's speed."""
-    experiment = Experiment(5, anonymous_routing=True, broadcast=False, window_s=0.0, training_s=unequal_speeds)
+    experiment = Experiment(5, anonymous_routing=True, window_s=0.0, training_s=unequal_speeds)
     assert success_rate(experiment, num_train=120, updates=40) > 0.9
 
 
