@@ -41,11 +41,13 @@ def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
         first, sent, cuts = len(cluster.commits()), sites[4].sent_bytes(), []
 
         def cut_until_two_rounds():
-            sites[leader if len(cuts) % 2 else 4].cut_connections()
-            cuts.append(time.monotonic())
+            if not cuts or time.monotonic() - cuts[-1] > 2.7:
+                sites[leader if len(cuts) % 2 else 4].cut_connections()
+                cuts.append(time.monotonic())
             return len(cluster.commits()) >= first + 2
 
-        until(cut_until_two_rounds, "two rounds with cut connections", within_s=90, every_s=2.7)
+        # Poll often, or the count of bytes includes the third round's update.
+        until(cut_until_two_rounds, "two rounds with cut connections", within_s=90, every_s=0.1)
         assert len(cuts) > 3
         assert cluster.count_elections() == elections
         assert [commit.updates for commit in cluster.commits()[first : first + 2]] == [5, 5]
