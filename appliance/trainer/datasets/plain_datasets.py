@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import numpy as np
@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.datasets.sample_datasets import Stored
+from appliance.trainer.datasets.sample_datasets import Batch, Stored
 from appliance.trainer.task import Task
 
 _SET_NAMES = {"training": "training set", "held_out": "validation set"}
@@ -27,6 +27,12 @@ class _PlainDataset(Stored):
             raise AttributeError(name)
         return getattr(self._dataset, name)
 
+    def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
+        """See ``Rows.batches``. Raises OperatorError for a training set that only the task's own ``fit`` can read."""
+        if problem := _find_problem(self._dataset):
+            raise OperatorError(f"the task's training set is {problem}")
+        return super().batches(places, seed)
+
 
 def wrap_datasets(task: Task) -> Task:
     """Replace a task's map-style datasets with ``Stored``, and return the task. Raises OperatorError for other values.
@@ -37,7 +43,9 @@ def wrap_datasets(task: Task) -> Task:
         dataset = getattr(task, attribute)
         if callable(getattr(dataset, "batches", None)):
             continue
-        if problem := _find_problem(dataset):
+        problem = _find_problem(dataset)
+        is_read_by_fit = attribute == "training" and task.has_own_loop
+        if problem and not (is_read_by_fit and _length_counts_samples(dataset)):
             raise OperatorError(f"the task {task.name}: its {set_name} is {problem}")
         setattr(task, attribute, _PlainDataset(dataset))
     return task
@@ -56,6 +64,13 @@ def unwrapped_datasets(task: Task) -> Iterator[None]:
             if getattr(task, name) is wrapper._dataset:
                 setattr(task, name, wrapper)
         wrap_datasets(task)  # ``fit`` may have replaced one
+
+
+def _length_counts_samples(dataset: object) -> bool:
+    """Whether a value's length can be an update's weight, as it can't if it counts batches, columns or characters."""
+    if isinstance(dataset, DataLoader | Mapping | tuple | str | bytes):
+        return False
+    return isinstance(dataset, Sized)
 
 
 def _find_problem(dataset: object) -> str:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import ChainDataset, ConcatDataset, DataLoader, Dataset, Subset, TensorDataset
+from torch.utils.data import ChainDataset, ConcatDataset, DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
@@ -90,32 +90,54 @@ def test_hooks_can_still_use_the_dataset():
         assert torch.equal(features, FEATURES[list(indices)])
 
 
-def test_own_loop_gets_what_its_task_has_passed():
-    training = Pairs()
-    seen = []
+class OwnLoop(CustomTask):
+    def __init__(self, training):
+        super().__init__(partial(nn.Linear, 4, 4), held_out=TENSORS, classes=4)
+        self.training = training
 
-    class OwnLoop(CustomTask):
-        def fit(self, network, settings, tell):
-            seen.append(self.training)
+    def fit(self, network, settings, tell):
+        self.seen = [self.training]
 
-    task = OwnLoop(partial(nn.Linear, 4, 4), held_out=TENSORS, classes=4)
-    task.training = training
-    train(Trainer(SETTINGS, task))
 
-    assert seen == [training]
+class SizedStream(IterableDataset):
+    def __iter__(self):
+        return iter(TENSORS)
+
+    def __len__(self):
+        return len(TENSORS)
+
+
+@pytest.mark.parametrize("training", [Pairs(), SizedStream(), FEATURES, FEATURES.numpy()])
+def test_own_loop_gets_what_its_task_has_passed(training):
+    task = OwnLoop(training)
+    trainer = Trainer(SETTINGS, task)
+    train(trainer)
+
+    assert task.seen[0] is training
     assert isinstance(task.held_out, Stored)
+    assert trainer.samples == len(TENSORS)
+    assert trainer.config_digest, "a result can be stored"
 
 
-def test_own_loop_is_not_weighted_by_the_batches_of_a_loader():
-    class OwnLoop(CustomTask):
-        def fit(self, network, settings, tell):
-            pass
+def test_check_names_a_training_set_that_only_an_own_loop_can_read():
+    trainer = Trainer(SETTINGS, OwnLoop(SizedStream()))
+    with pytest.raises(OperatorError, match="IterableDataset"):
+        trainer.dry_run(trainer.initial_model())
 
-    task = OwnLoop(partial(nn.Linear, 4, 4), held_out=TENSORS, classes=4)
-    task.training = DataLoader(TENSORS)
 
-    with pytest.raises(OperatorError, match=r"loader\.dataset"):
-        Trainer(SETTINGS, task)
+@pytest.mark.parametrize(
+    ("training", "cause"),
+    [
+        (DataLoader(TENSORS), r"loader\.dataset"),
+        ((FEATURES, LABELS), "tuple"),
+        ({"features": FEATURES, "labels": LABELS}, "dict"),
+        ("scans", "path"),
+        (iter(TENSORS), "__getitem__"),
+    ],
+)
+def test_own_loop_is_weighted_only_by_a_number_of_samples(training, cause):
+    with pytest.raises(OperatorError, match=cause):
+        Trainer(SETTINGS, OwnLoop(training))
 
 
 @pytest.mark.parametrize(
