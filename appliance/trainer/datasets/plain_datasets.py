@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping, Sized
 from typing import Any
 
 import numpy as np
@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.datasets.sample_datasets import Batch, Stored
+from appliance.trainer.datasets.sample_datasets import Stored
 from appliance.trainer.task import Task
 
 _SET_NAMES = {"training": "training set", "held_out": "validation set"}
@@ -27,12 +27,6 @@ class _PlainDataset(Stored):
             raise AttributeError(name)
         return getattr(self._dataset, name)
 
-    def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
-        """See ``Rows.batches``. Raises OperatorError for a training set that only the task's own ``fit`` can read."""
-        if problem := _find_problem(self._dataset):
-            raise OperatorError(f"the task's training set is {problem}")
-        return super().batches(places, seed)
-
 
 def wrap_datasets(task: Task) -> Task:
     """Replace a task's map-style datasets with ``Stored``, and return the task. Raises OperatorError for other values.
@@ -41,14 +35,25 @@ def wrap_datasets(task: Task) -> Task:
     """
     for attribute, set_name in _SET_NAMES.items():
         dataset = getattr(task, attribute)
-        if callable(getattr(dataset, "batches", None)):
+        if has_batches(dataset):
             continue
         problem = _find_problem(dataset)
         is_read_by_fit = attribute == "training" and task.has_own_loop
-        if problem and not (is_read_by_fit and _length_counts_samples(dataset)):
+        if problem and is_read_by_fit and _length_counts_samples(dataset):
+            continue
+        if problem:
             raise OperatorError(f"the task {task.name}: its {set_name} is {problem}")
         setattr(task, attribute, _PlainDataset(dataset))
     return task
+
+
+def require_training_dataset(task: Task) -> None:
+    """Raise OperatorError if only the task's own ``fit`` can read its training set, so that nothing can check it."""
+    if not has_batches(task.training):
+        raise OperatorError(
+            f"the task {task.name} can't be checked, because only its own fit can read its training set, which is "
+            f"{_find_problem(task.training)}"
+        )
 
 
 @contextlib.contextmanager
@@ -66,11 +71,23 @@ def unwrapped_datasets(task: Task) -> Iterator[None]:
         wrap_datasets(task)  # ``fit`` may have replaced one
 
 
+def has_batches(dataset: object) -> bool:
+    """Whether the trainer can read a dataset. After ``wrap_datasets``, only a task's own ``fit`` reads any other."""
+    return callable(getattr(dataset, "batches", None))
+
+
 def _length_counts_samples(dataset: object) -> bool:
-    """Whether a value's length can be an update's weight, as it can't if it counts batches, columns or characters."""
-    if isinstance(dataset, DataLoader | Mapping | tuple | str | bytes):
+    """Whether a value's length can be an update's weight. It can't if it counts batches, columns or characters."""
+    if isinstance(dataset, DataLoader | Mapping | str | bytes) or _is_pair(dataset):
         return False
     return isinstance(dataset, Sized)
+
+
+def _is_pair(dataset: object) -> bool:
+    """Whether a value is all features and all targets, rather than two samples."""
+    if not isinstance(dataset, tuple | list) or len(dataset) != 2:
+        return False
+    return isinstance(dataset, tuple) or hasattr(dataset[0], "shape")
 
 
 def _find_problem(dataset: object) -> str:
@@ -88,8 +105,7 @@ def _find_problem(dataset: object) -> str:
 
     # These have a length and items, but their items are no pairs of features and a target.
     is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")
-    is_pair = isinstance(dataset, tuple) and len(dataset) == 2
-    if is_array or is_pair:
+    if is_array or _is_pair(dataset):
         return f"of type {kind}, not a Dataset; pass TensorDataset(features, targets)"
 
     for method in ("__getitem__", "__len__"):

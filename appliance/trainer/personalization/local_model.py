@@ -21,6 +21,7 @@ from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
+from appliance.trainer.datasets.plain_datasets import has_batches
 from appliance.trainer.datasets.sample_datasets import Samples
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, sample_indices
 from appliance.trainer.personalization.ensemble import load_local_network
@@ -404,6 +405,8 @@ def _skip_reason(trainer: Trainer) -> str:
     # Local-only training shares the trainer's network, so it would overwrite these layers.
     if trainer.network.local_names:
         return HAS_LOCAL_LAYERS
+    if not has_batches(task.training):
+        return "its training set is not a map-style Dataset"
     if min(len(task.training), len(task.held_out)) < MIN_VALIDATION_SAMPLES:
         return f"it has too few samples: {len(task.training)} for training and {len(task.held_out)} for validation"
 

@@ -15,6 +15,7 @@ from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.loading import task_code, task_loader
+from appliance.trainer.personalization import local_model
 from appliance.trainer.trainer import Trainer
 from p2pfl_node import Samples, Stored
 from tests.unit.trainer.privacy.test_sample_isolation import FEATURES, LABELS, noiseless, picky, train
@@ -114,9 +115,23 @@ def test_own_loop_gets_what_its_task_has_passed(training):
     train(trainer)
 
     assert task.seen[0] is training
+    assert task.training is training or isinstance(training, Pairs), "the other hooks get the same value"
     assert isinstance(task.held_out, Stored)
     assert trainer.samples == len(TENSORS)
     assert trainer.config_digest, "a result can be stored"
+
+
+def test_error_of_an_own_loop_is_not_blamed_on_its_training_set():
+    class Failing(OwnLoop):
+        def fit(self, network, settings, tell):
+            raise RuntimeError("shapes differ")
+
+    with pytest.raises(RuntimeError, match="shapes differ"):
+        train(Trainer(SETTINGS, Failing(FEATURES)))
+
+
+def test_local_only_training_is_skipped_if_only_an_own_loop_can_read_the_training_set():
+    assert "map-style" in local_model._skip_reason(Trainer(SETTINGS, OwnLoop(FEATURES)))
 
 
 def test_check_names_a_training_set_that_only_an_own_loop_can_read():
@@ -130,6 +145,7 @@ def test_check_names_a_training_set_that_only_an_own_loop_can_read():
     [
         (DataLoader(TENSORS), r"loader\.dataset"),
         ((FEATURES, LABELS), "tuple"),
+        ([FEATURES, LABELS], "list"),
         ({"features": FEATURES, "labels": LABELS}, "dict"),
         ("scans", "path"),
         (iter(TENSORS), "__getitem__"),
