@@ -14,6 +14,8 @@ from appliance.trainer.datasets.sample_datasets import Stored
 from appliance.trainer.task import Task
 
 _SET_NAMES = {"training": "training set", "held_out": "validation set"}
+_MAX_COLUMNS = 3
+"""Features, targets and weights. A longer list of arrays holds one array for each sample."""
 
 
 class _PlainDataset(Stored):
@@ -78,16 +80,21 @@ def has_batches(dataset: object) -> bool:
 
 def _length_counts_samples(dataset: object) -> bool:
     """Whether a value's length can be an update's weight. It can't if it counts batches, columns or characters."""
-    if isinstance(dataset, DataLoader | Mapping | str | bytes) or _is_pair(dataset):
+    if isinstance(dataset, DataLoader | Mapping | str | bytes) or _holds_columns(dataset):
         return False
     return isinstance(dataset, Sized)
 
 
-def _is_pair(dataset: object) -> bool:
-    """Whether a value is all features and all targets, rather than two samples."""
-    if not isinstance(dataset, tuple | list) or len(dataset) != 2:
+def _holds_columns(dataset: object) -> bool:
+    """Whether a value is a sequence such as (features, targets), rather than one of samples."""
+    if not isinstance(dataset, tuple | list):
         return False
-    return isinstance(dataset, tuple) or hasattr(dataset[0], "shape")
+    is_pair = isinstance(dataset, tuple) and len(dataset) == 2
+    return is_pair or (_holds_arrays(dataset) and len(dataset) <= _MAX_COLUMNS)
+
+
+def _holds_arrays(dataset: object) -> bool:
+    return isinstance(dataset, tuple | list) and len(dataset) > 0 and hasattr(dataset[0], "shape")
 
 
 def _find_problem(dataset: object) -> str:
@@ -105,7 +112,7 @@ def _find_problem(dataset: object) -> str:
 
     # These have a length and items, but their items are no pairs of features and a target.
     is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")
-    if is_array or _is_pair(dataset):
+    if is_array or _holds_arrays(dataset) or _holds_columns(dataset):
         return f"of type {kind}, not a Dataset; pass TensorDataset(features, targets)"
 
     for method in ("__getitem__", "__len__"):

@@ -108,7 +108,7 @@ class SizedStream(IterableDataset):
         return len(TENSORS)
 
 
-@pytest.mark.parametrize("training", [Pairs(), SizedStream(), FEATURES, FEATURES.numpy()])
+@pytest.mark.parametrize("training", [Pairs(), SizedStream(), FEATURES, FEATURES.numpy(), list(FEATURES)])
 def test_own_loop_gets_what_its_task_has_passed(training):
     task = OwnLoop(training)
     trainer = Trainer(SETTINGS, task)
@@ -146,6 +146,7 @@ def test_check_names_a_training_set_that_only_an_own_loop_can_read():
         (DataLoader(TENSORS), r"loader\.dataset"),
         ((FEATURES, LABELS), "tuple"),
         ([FEATURES, LABELS], "list"),
+        ((FEATURES, LABELS, LABELS), "tuple"),
         ({"features": FEATURES, "labels": LABELS}, "dict"),
         ("scans", "path"),
         (iter(TENSORS), "__getitem__"),
