@@ -87,10 +87,9 @@ def _length_counts_samples(dataset: object) -> bool:
 
 def _holds_columns(dataset: object) -> bool:
     """Whether a value is a sequence such as (features, targets), rather than one of samples."""
-    if not isinstance(dataset, tuple | list):
-        return False
-    is_pair = isinstance(dataset, tuple) and len(dataset) == 2
-    return is_pair or (_holds_arrays(dataset) and len(dataset) <= _MAX_COLUMNS)
+    if isinstance(dataset, tuple):
+        return len(dataset) == 2 or _holds_arrays(dataset)
+    return isinstance(dataset, list) and _holds_arrays(dataset) and len(dataset) <= _MAX_COLUMNS
 
 
 def _holds_arrays(dataset: object) -> bool:
