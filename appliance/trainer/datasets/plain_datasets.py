@@ -2,12 +2,12 @@
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.datasets.sample_datasets import Stored
@@ -15,7 +15,7 @@ from appliance.trainer.task import Task
 
 _SET_NAMES = {"training": "training set", "held_out": "validation set"}
 _MAX_COLUMNS = 3
-"""Features, targets and weights. A longer list of arrays holds one array for each sample."""
+"""Features, targets and weights. A longer list holds one item for each sample."""
 
 
 class _PlainDataset(Stored):
@@ -86,10 +86,19 @@ def _length_counts_samples(dataset: object) -> bool:
 
 
 def _holds_columns(dataset: object) -> bool:
-    """Whether a value is a sequence such as (features, targets), rather than one of samples."""
-    if isinstance(dataset, tuple):
-        return len(dataset) == 2 or _holds_arrays(dataset)
-    return isinstance(dataset, list) and _holds_arrays(dataset) and len(dataset) <= _MAX_COLUMNS
+    """Whether a value is a sequence such as (features, targets) or [loader, loader], rather than one of samples."""
+    if isinstance(dataset, tuple) and (len(dataset) == 2 or _holds_arrays(dataset)):
+        return True
+    if not isinstance(dataset, tuple | list) or len(dataset) > _MAX_COLUMNS:
+        return False
+    return any(_may_hold_samples(item) for item in dataset)
+
+
+def _may_hold_samples(item: object) -> bool:
+    """Whether an item of a sequence may be many samples. A text, a record or (features, target) is one."""
+    if isinstance(item, tuple | list):
+        return len(item) > _MAX_COLUMNS
+    return isinstance(item, Iterable | Dataset) and not isinstance(item, Mapping | str | bytes)
 
 
 def _holds_arrays(dataset: object) -> bool:
@@ -112,7 +121,7 @@ def _find_problem(dataset: object) -> str:
     # These have a length and items, but their items are no pairs of features and a target.
     is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")
     if is_array or _holds_arrays(dataset) or _holds_columns(dataset):
-        return f"of type {kind}, not a Dataset; pass TensorDataset(features, targets)"
+        return f"of type {kind}, not a Dataset; pass one, such as TensorDataset(features, targets)"
 
     for method in ("__getitem__", "__len__"):
         if not hasattr(type(dataset), method):

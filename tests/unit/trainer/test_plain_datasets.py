@@ -22,6 +22,7 @@ from tests.unit.trainer.privacy.test_sample_isolation import FEATURES, LABELS, n
 from tests.unit.trainer.test_any_model import SETTINGS, CustomTask
 
 TENSORS = TensorDataset(FEATURES, LABELS)
+TEXTS = [f"report {index}" for index in range(len(LABELS))]
 
 
 class Pairs:
@@ -148,6 +149,11 @@ def test_check_names_a_training_set_that_only_an_own_loop_can_read():
         ([FEATURES, LABELS], "list"),
         ((FEATURES, FEATURES, FEATURES, LABELS), "tuple"),
         ([FEATURES, LABELS, LABELS], "list"),
+        ([TEXTS, LABELS.tolist()], "list"),
+        ((TEXTS, TEXTS, LABELS), "tuple"),
+        (list(zip(*TENSORS, strict=True)), "list"),
+        ([TENSORS, TENSORS], "list"),
+        ([DataLoader(TENSORS, batch_size=12)] * 2, "list"),
         ({"features": FEATURES, "labels": LABELS}, "dict"),
         ("scans", "path"),
         (iter(TENSORS), "__getitem__"),
@@ -156,6 +162,12 @@ def test_check_names_a_training_set_that_only_an_own_loop_can_read():
 def test_own_loop_is_weighted_only_by_a_number_of_samples(training, cause):
     with pytest.raises(OperatorError, match=cause):
         Trainer(SETTINGS, OwnLoop(training))
+
+
+@pytest.mark.parametrize("sample", [TENSORS[0], "report", Path("scan.nii"), {"text": "report", "label": 0}])
+def test_short_list_of_samples_is_not_taken_for_columns(sample):
+    task = wrap_datasets(OwnLoop([sample] * 2))
+    assert len(task.training) == 2
 
 
 @pytest.mark.parametrize(
