@@ -14,8 +14,8 @@ from appliance.trainer.datasets.sample_datasets import Stored
 from appliance.trainer.task import Task
 
 _SET_NAMES = {"training": "training set", "held_out": "validation set"}
-_MAX_COLUMNS = 3
-"""Features, targets and weights. A longer list holds one item for each sample."""
+_MAX_COLUMNS = 8
+"""Enough for a model's inputs, targets and weights. A longer list holds one item for each sample."""
 
 
 class _PlainDataset(Stored):
@@ -80,13 +80,16 @@ def has_batches(dataset: object) -> bool:
 
 def _length_counts_samples(dataset: object) -> bool:
     """Whether a value's length can be an update's weight. It can't if it counts batches, columns or characters."""
-    if isinstance(dataset, DataLoader | Mapping | str | bytes) or _holds_columns(dataset):
+    if isinstance(dataset, Mapping | str | bytes) or _holds_columns(dataset) or _holds_datasets(dataset):
+        return False
+    # An IterableDataset inherits ``__getitem__``. An iterable without it is a DataLoader, or may wrap one.
+    if isinstance(dataset, Iterable) and not hasattr(dataset, "__getitem__"):
         return False
     return isinstance(dataset, Sized)
 
 
 def _holds_columns(dataset: object) -> bool:
-    """Whether a value is a sequence such as (features, targets) or [loader, loader], rather than one of samples."""
+    """Whether a value is a sequence such as (features, targets), rather than one of samples."""
     if isinstance(dataset, tuple) and (len(dataset) == 2 or _holds_arrays(dataset)):
         return True
     if not isinstance(dataset, tuple | list) or len(dataset) > _MAX_COLUMNS:
@@ -98,7 +101,13 @@ def _may_hold_samples(item: object) -> bool:
     """Whether an item of a sequence may be many samples. A text, a record or (features, target) is one."""
     if isinstance(item, tuple | list):
         return len(item) > _MAX_COLUMNS
-    return isinstance(item, Iterable | Dataset) and not isinstance(item, Mapping | str | bytes)
+    return isinstance(item, Sized) and not isinstance(item, Mapping | str | bytes)
+
+
+def _holds_datasets(dataset: object) -> bool:
+    if not isinstance(dataset, tuple | list) or not dataset:
+        return False
+    return isinstance(dataset[0], Dataset | DataLoader) or has_batches(dataset[0])
 
 
 def _holds_arrays(dataset: object) -> bool:
@@ -117,6 +126,8 @@ def _find_problem(dataset: object) -> str:
         )
     if isinstance(dataset, str | bytes | os.PathLike):
         return f"a path ({kind}); pass a Dataset that reads it"
+    if _holds_datasets(dataset):
+        return f"a {kind} of datasets or loaders; pass one Dataset, or join several with ConcatDataset"
 
     # These have a length and items, but their items are no pairs of features and a target.
     is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")

@@ -109,6 +109,16 @@ class SizedStream(IterableDataset):
         return len(TENSORS)
 
 
+class WrappedLoader:
+    loader = DataLoader(TENSORS, batch_size=4)
+
+    def __iter__(self):
+        return iter(self.loader)
+
+    def __len__(self):
+        return len(self.loader)
+
+
 @pytest.mark.parametrize("training", [Pairs(), SizedStream(), FEATURES, FEATURES.numpy(), list(FEATURES)])
 def test_own_loop_gets_what_its_task_has_passed(training):
     task = OwnLoop(training)
@@ -152,8 +162,12 @@ def test_check_names_a_training_set_that_only_an_own_loop_can_read():
         ([TEXTS, LABELS.tolist()], "list"),
         ((TEXTS, TEXTS, LABELS), "tuple"),
         (list(zip(*TENSORS, strict=True)), "list"),
-        ([TENSORS, TENSORS], "list"),
-        ([DataLoader(TENSORS, batch_size=12)] * 2, "list"),
+        ([FEATURES, FEATURES, FEATURES, LABELS], "list"),
+        ([Pairs(), Pairs()], "list"),
+        ([TENSORS] * 10, "ConcatDataset"),
+        ([Samples(FEATURES, LABELS)] * 2, "ConcatDataset"),
+        ([DataLoader(TENSORS, batch_size=12)] * 2, "ConcatDataset"),
+        (WrappedLoader(), "__getitem__"),
         ({"features": FEATURES, "labels": LABELS}, "dict"),
         ("scans", "path"),
         (iter(TENSORS), "__getitem__"),
