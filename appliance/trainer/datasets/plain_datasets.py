@@ -80,9 +80,9 @@ def has_batches(dataset: object) -> bool:
 
 def _length_counts_samples(dataset: object) -> bool:
     """Whether a value's length can be an update's weight. It can't if it counts batches, columns or characters."""
-    if isinstance(dataset, Mapping | str | bytes) or _holds_columns(dataset) or _holds_datasets(dataset):
+    if isinstance(dataset, DataLoader | Mapping | str | bytes) or _holds_columns(dataset) or _holds_datasets(dataset):
         return False
-    # An IterableDataset inherits ``__getitem__``. An iterable without it is a DataLoader, or may wrap one.
+    # An iterable without an index may wrap a DataLoader. An IterableDataset inherits ``__getitem__``.
     if isinstance(dataset, Iterable) and not hasattr(dataset, "__getitem__"):
         return False
     return isinstance(dataset, Sized)
@@ -128,10 +128,15 @@ def _find_problem(dataset: object) -> str:
         return f"a path ({kind}); pass a Dataset that reads it"
     if _holds_datasets(dataset):
         return f"a {kind} of datasets or loaders; pass one Dataset, or join several with ConcatDataset"
+    if _holds_columns(dataset):
+        return (
+            f"a {kind} whose items may be columns instead of samples; pass a Dataset, such as "
+            "TensorDataset(features, targets)"
+        )
 
     # These have a length and items, but their items are no pairs of features and a target.
     is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")
-    if is_array or _holds_arrays(dataset) or _holds_columns(dataset):
+    if is_array or _holds_arrays(dataset):
         return f"of type {kind}, not a Dataset; pass one, such as TensorDataset(features, targets)"
 
     for method in ("__getitem__", "__len__"):
