@@ -109,6 +109,11 @@ class SizedStream(IterableDataset):
         return len(TENSORS)
 
 
+class IndexedLoader(DataLoader):
+    def __getitem__(self, index):
+        return self.dataset[index]
+
+
 class WrappedLoader:
     loader = DataLoader(TENSORS, batch_size=4)
 
@@ -155,6 +160,7 @@ def test_check_names_a_training_set_that_only_an_own_loop_can_read():
     ("training", "cause"),
     [
         (DataLoader(TENSORS), r"loader\.dataset"),
+        (IndexedLoader(TENSORS, batch_size=4), r"loader\.dataset"),
         ((FEATURES, LABELS), "tuple"),
         ([FEATURES, LABELS], "list"),
         ((FEATURES, FEATURES, FEATURES, LABELS), "tuple"),
