@@ -4,6 +4,6 @@ import sys
 
 from appliance.moved_modules import MovedModuleFinder
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 sys.meta_path.append(MovedModuleFinder())

@@ -12,7 +12,7 @@ from tests.compatibility.releases.test_surface import RELEASES, Surface
 
 INCOMPATIBLE_RELEASES = {"b76272b"}
 """Releases whose nodes can't communicate with later ones."""
-RELEASE_PROTOCOLS = {"b8d34436": 1, "3bb6e68d": 2, "f85c0870": 3, "e975137d": 4, "9558dad6": 5}
+RELEASE_PROTOCOLS = {"b8d34436": 1, "3bb6e68d": 2, "f85c0870": 3, "e975137d": 4, "9558dad6": 5, "3f1efdde": 6}
 OPERATOR_INPUTS = (("given", "study file"), ("given", "POST /v1/requests"))
 NODE_FORMATS = tuple(
     ("formats", name)

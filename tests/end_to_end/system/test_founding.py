@@ -75,7 +75,7 @@ def play(folder: Path, machines: str, limit: str, *, has_ca: bool = True, releas
 @pytest.mark.parametrize(
     ("machines", "limit", "expected"),
     [
-        ("empty empty empty", "all", "6 6 6"),
+        ("empty empty empty", "all", "7 7 7"),
         ("founded founded empty", "all", "2 2 2"),
         ("upgraded upgraded empty", "all", "- - -"),
         ("down founded empty", "c", "2"),
@@ -91,7 +91,7 @@ def test_protocol_key_reflects_how_cluster_was_created(
 
 
 def test_cluster_is_created_while_one_initial_member_is_down(tmp_path: Path) -> None:
-    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "6 6"
+    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "7 7"
 
 
 def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -> None:
@@ -101,7 +101,14 @@ def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -
 
 @pytest.mark.parametrize(
     ("release", "expected"),
-    [("0.2.0", "- - -"), ("0.3.0", "2 2 2"), ("0.4.0", "3 3 3"), ("0.5.0", "4 4 4"), ("0.6.0", "5 5 5")],
+    [
+        ("0.2.0", "- - -"),
+        ("0.3.0", "2 2 2"),
+        ("0.4.0", "3 3 3"),
+        ("0.5.0", "4 4 4"),
+        ("0.6.0", "5 5 5"),
+        ("0.7.0", "6 6 6"),
+    ],
 )
 def test_cluster_created_with_earlier_release_gets_its_protocol(tmp_path: Path, release: str, expected: str) -> None:
     assert play(tmp_path, "empty empty empty", "all", release=release) == expected

@@ -110,7 +110,7 @@ class TestRaftos:
         control, cluster = machines
         control.variables["p2pfl_node_engine"] = "raftos"
         # The packages of these tests are numbered 0.1, for which the playbook would choose protocol 1.
-        result = control.play("site.yml", p2pfl_node_protocol="6")
+        result = control.play("site.yml", p2pfl_node_protocol="7")
         cluster.wait_version(2)
 
         secret = control.data_dir / "ca/raftos.secret"

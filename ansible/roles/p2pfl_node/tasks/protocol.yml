@@ -43,7 +43,8 @@
          else 3 if '0.4' in p2pfl_node_releases
          else 4 if '0.5' in p2pfl_node_releases
          else 5 if '0.6' in p2pfl_node_releases
-         else 6 }}
+         else 6 if '0.7' in p2pfl_node_releases
+         else 7 }}
   block:
     # If the CA did not exist yet, no node can have run.
     - name: Check that no unreachable machine may hold an existing cluster
