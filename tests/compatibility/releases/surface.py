@@ -126,6 +126,7 @@ FORMATS = {
     "cluster file": "appliance.config.cluster_file:ClusterFile",
     "backup manifest": "appliance.backup.archive:Manifest",
     "model description": "appliance.aggregation.model_description:Description",
+    "model metadata: last layer": "appliance.aggregation.lda.queries:Query",
     "queued job": "appliance.node.api.programs:QueuedJob",
     "residual bins": "appliance.federation.storage.residuals:BinsByModel",
     "trainer/trained-samples": "appliance.trainer.evaluation.sample_records:Record",

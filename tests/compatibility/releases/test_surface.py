@@ -260,10 +260,10 @@ def test_signature_may_only_gain_trailing_optional_parameters() -> None:
 
 
 def test_upgrade_page_names_every_key_to_remove_before_a_downgrade() -> None:
-    released = load_record(Path(__file__).with_name("9558dad6.json"))["given"]["node.toml"]
+    released = load_record(Path(__file__).with_name("3f1efdde.json"))["given"]["node.toml"]
     added = surface()["given"]["node.toml"].keys() - released.keys()
     page = (ROOT / "docs/operations/upgrade.md").read_text(encoding="utf-8")
-    section = page.partition("\n## From 0.6 to 0.7\n")[2].partition("\n## ")[0]
+    section = page.partition("\n## From 0.7 to 0.8\n")[2].partition("\n## ")[0]
     assert section
     paragraph = section.partition("**Before a downgrade**")[2].partition("\n\n")[0]
 
