@@ -46,7 +46,6 @@ def assert_nobody_retrained(cluster):
     assert not cluster.find_logs("repeating training")
 
 
-@pytest.mark.release
 @on_virtual_time
 async def test_sites_that_accept_no_connections_contribute_but_own_no_shard(tmp_path):
     async with sharded_cluster(tmp_path, start=False) as cluster:
@@ -58,7 +57,7 @@ async def test_sites_that_accept_no_connections_contribute_but_own_no_shard(tmp_
         assert owners(cluster) == ("node3", "node4")
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("True-masked")
 @pytest.mark.parametrize("kind", ["masked", "sum"])
 @pytest.mark.parametrize("is_leader", [False, True])
 @on_virtual_time
@@ -78,7 +77,7 @@ async def test_round_completes_without_owner_that_dies(tmp_path, kind, is_leader
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("masked-all-4")
 @pytest.mark.parametrize(
     ("kind", "victims", "updates"),
     [("masked", "all", 4), ("masked", "one", 5), ("sum", "all", 5), ("sum", "one", 5)],
@@ -100,7 +99,7 @@ async def test_owner_that_withholds_data_costs_seconds(tmp_path, kind, victims, 
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("sum-others")
 @pytest.mark.parametrize(("kind", "victims"), [("masked", "all"), ("masked", "one"), ("sum", "all"), ("sum", "others")])
 @on_virtual_time
 async def test_owner_that_claims_to_be_computing_forever_cannot_stop_the_study(tmp_path, kind, victims):
@@ -119,7 +118,6 @@ async def test_owner_that_claims_to_be_computing_forever_cannot_stop_the_study(t
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("is_signed", [True, False])
 @on_virtual_time
 async def test_owner_that_sends_one_node_another_shard_is_named_if_it_signs_both(tmp_path, is_signed):
@@ -170,7 +168,7 @@ async def test_masked_update_is_served_only_for_the_verified_cohort_and_only_to_
                 await size(reader, other)
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("wrong bytes")
 @pytest.mark.parametrize("fault", ["wrong bytes", "wrong size", "never ready", "slow"])
 @on_virtual_time
 async def test_node_gets_the_model_despite_a_faulty_source(tmp_path, fault):
