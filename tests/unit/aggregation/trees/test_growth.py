@@ -10,7 +10,7 @@ from appliance.aggregation.serialization import serialize_arrays
 from appliance.aggregation.trees.binning import count_rows
 from appliance.aggregation.trees.forest import TREES_PER_ROUND, UNDECIDED, Forest, parse_forest
 from appliance.aggregation.trees.growth import grow
-from appliance.aggregation.trees.queries import round_query
+from appliance.aggregation.trees.queries import CountTotals, round_query
 from appliance.common.errors import RemoteError
 from appliance.protocol.tree_settings import TreeSettings
 
@@ -67,6 +67,16 @@ def test_placeholder_leaves_bins_for_the_real_values(rows, mean, std, placeholde
         round_query(forest).split(totals).counts[:] += count_rows(forest, np.float32(x))
         forest = grow(forest, totals, rows, TreeSettings(), {})
     assert np.bincount(np.searchsorted(forest.bins[0, : forest.bin_counts[0] - 2], x[:, 0])).max() < 0.08 * rows
+
+
+def test_count_totals_exist_only_for_a_round_that_counts_rows():
+    counting = grown(2, rounds=0)
+    totals = CountTotals.from_mean(counting, np.full(round_query(counting).size, 0.5), rows=10)
+    assert set(totals.counts) == {5}
+
+    binned = grown(2, rounds=2)
+    assert binned.has_bins
+    assert CountTotals.from_mean(binned, np.full(round_query(binned).size, 0.5), rows=10) is None
 
 
 @pytest.mark.slow

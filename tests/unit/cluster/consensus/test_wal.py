@@ -1,6 +1,7 @@
 """The write-ahead log: saved state is recovered, torn writes are truncated, and corruption is rejected."""
 
 import errno
+import io
 import os
 import time
 from pathlib import Path
@@ -52,6 +53,13 @@ def test_vote_cast_later_in_term_is_recovered(tmp_path: Path) -> None:
         log.save(HardState(3), None, None, [])
         log.save(HardState(3, "node1"), None, None, [])
     assert read_log(tmp_path)[0] == HardState(3, "node1")
+
+
+def test_stream_that_is_cut_anywhere_in_a_frame_yields_only_the_frames_before() -> None:
+    first = wal.encode_frame(b"first")
+    content = first + wal.encode_frame(b"second")
+    for size in range(len(first), len(content)):
+        assert list(wal.read_frames(io.BytesIO(content[:size]), size)) == [(b"first", len(first))]
 
 
 def test_magic_followed_by_zeros_is_not_valid_frame() -> None:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import aiohttp
 import pytest
+from aiohttp import web
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -44,6 +45,24 @@ async def test_peer_without_probes_is_not_measurable(cluster, monkeypatch):
         report = await probe(cluster)
     assert not report.failure
     assert report.steps["throughput"].startswith("not measurable")
+
+
+@pytest.mark.parametrize(("answered", "last_step"), [(0, "TLS"), (3, "large packets")])
+async def test_http_error_fails_the_probe(cluster, monkeypatch, answered, last_step):
+    answer_probe = server.answer_probe
+    requests = []
+
+    async def fail_later(request):
+        requests.append(request)
+        response = await answer_probe(request)
+        return response if len(requests) <= answered else web.Response(status=503)
+
+    monkeypatch.setattr(server, "answer_probe", fail_later)
+    async with cluster.mesh("node1"):
+        report = await probe(cluster)
+    assert report.failure
+    assert list(report.steps)[-1] == last_step
+    assert len(requests) == answered + 1
 
 
 async def test_other_members_certificate_is_not_taken_for_inspection(cluster):
