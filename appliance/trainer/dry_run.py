@@ -5,6 +5,7 @@ import textwrap
 import torch
 
 from appliance.aggregation.serialization import data_size
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.datasets.sample_datasets import split_indices
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.nested_tensors import tensors_in
@@ -35,11 +36,16 @@ def format_report(
         warnings: problems of the dry run; empty ones are ignored.
     """
     rows = describe_task(task, fingerprint)
-    if searched < len(task.training):
+    samples = count_samples(task.training)
+    if samples and not searched:
+        rows.append(("", "the training rows were not searched for bad data"))
+    elif searched < samples:
         rows.append(("", f"only the first {searched} training rows were searched for bad data"))
     if _looks_multi_label(task):
         rows.append(("", "for multi-label metrics, set multi_label = True and classes"))
 
+    if task.has_own_loop:
+        rows.append(("weight", f"{samples}, the size of the training set, which must count samples"))
     rows.append(("model", _describe_model(network)))
     if network.local_names:
         rows.append(("local", _describe_local_layers(network)))
@@ -93,7 +99,7 @@ def describe_task(task: Task, fingerprint: str) -> list[tuple[str, str]]:
 
     return [
         ("task", f"{fingerprint}, {kind}"),
-        ("data", f"{len(task.training)} training rows, {len(task.held_out)} validation rows"),
+        ("data", f"{count_samples(task.training)} training rows, {len(task.held_out)} validation rows"),
     ]
 
 

@@ -2,20 +2,18 @@
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.datasets.sample_datasets import Stored
 from appliance.trainer.task import Task
 
 _SET_NAMES = {"training": "training set", "held_out": "validation set"}
-_MAX_COLUMNS = 8
-"""Enough for a model's inputs, targets and weights. A longer list holds one item for each sample."""
 
 
 class _PlainDataset(Stored):
@@ -40,22 +38,29 @@ def wrap_datasets(task: Task) -> Task:
         if has_batches(dataset):
             continue
         problem = _find_problem(dataset)
-        is_read_by_fit = attribute == "training" and task.has_own_loop
-        if problem and is_read_by_fit and _length_counts_samples(dataset):
-            continue
-        if problem:
+        if not problem:
+            setattr(task, attribute, _PlainDataset(dataset))
+        elif attribute == "training" and task.has_own_loop:
+            _require_length(task)
+        else:
             raise OperatorError(f"the task {task.name}: its {set_name} is {problem}")
-        setattr(task, attribute, _PlainDataset(dataset))
     return task
 
 
-def require_training_dataset(task: Task) -> None:
-    """Raise OperatorError if only the task's own ``fit`` can read its training set, so that nothing can check it."""
-    if not has_batches(task.training):
+def _require_length(task: Task) -> None:
+    try:
+        len(task.training)
+    except TypeError as error:
         raise OperatorError(
-            f"the task {task.name} can't be checked, because only its own fit can read its training set, which is "
-            f"{_find_problem(task.training)}"
-        )
+            f"the task {task.name}: its training set has no length ({error}), which is the weight of its updates; "
+            "add a __len__ that counts the samples"
+        ) from error
+
+
+def has_own_sample_format(task: Task) -> bool:
+    """Whether the training samples need not be (features, target), because the task's own ``fit`` reads them."""
+    is_plain = isinstance(task.training, _PlainDataset) or not has_batches(task.training)
+    return is_plain and task.has_own_loop
 
 
 @contextlib.contextmanager
@@ -78,40 +83,8 @@ def has_batches(dataset: object) -> bool:
     return callable(getattr(dataset, "batches", None))
 
 
-def _length_counts_samples(dataset: object) -> bool:
-    """Whether a value's length can be an update's weight. It can't if it counts batches, columns or characters."""
-    if isinstance(dataset, DataLoader | Mapping | str | bytes) or _holds_columns(dataset) or _holds_datasets(dataset):
-        return False
-    # An iterable without an index may wrap a DataLoader. An IterableDataset inherits ``__getitem__``.
-    if isinstance(dataset, Iterable) and not hasattr(dataset, "__getitem__"):
-        return False
-    return isinstance(dataset, Sized)
-
-
-def _holds_columns(dataset: object) -> bool:
-    """Whether a value is a sequence such as (features, targets), rather than one of samples."""
-    if isinstance(dataset, tuple) and (len(dataset) == 2 or _holds_arrays(dataset)):
-        return True
-    if not isinstance(dataset, tuple | list) or len(dataset) > _MAX_COLUMNS:
-        return False
-    return any(_may_hold_samples(item) for item in dataset)
-
-
-def _may_hold_samples(item: object) -> bool:
-    """Whether an item of a sequence may be many samples. A text, a record or (features, target) is one."""
-    if isinstance(item, tuple | list):
-        return len(item) > _MAX_COLUMNS
-    return isinstance(item, Sized) and not isinstance(item, Mapping | str | bytes)
-
-
-def _holds_datasets(dataset: object) -> bool:
-    if not isinstance(dataset, tuple | list) or not dataset:
-        return False
-    return isinstance(dataset[0], Dataset | DataLoader) or has_batches(dataset[0])
-
-
-def _holds_arrays(dataset: object) -> bool:
-    return isinstance(dataset, tuple | list) and len(dataset) > 0 and hasattr(dataset[0], "shape")
+def _is_pair(sample: object) -> bool:
+    return isinstance(sample, tuple | list) and len(sample) == 2
 
 
 def _find_problem(dataset: object) -> str:
@@ -126,17 +99,14 @@ def _find_problem(dataset: object) -> str:
         )
     if isinstance(dataset, str | bytes | os.PathLike):
         return f"a path ({kind}); pass a Dataset that reads it"
-    if _holds_datasets(dataset):
-        return f"a {kind} of datasets or loaders; pass one Dataset, or join several with ConcatDataset"
-    if _holds_columns(dataset):
+    if isinstance(dataset, tuple | list) and not all(map(_is_pair, dataset)):
         return (
-            f"a {kind} whose items may be columns instead of samples; pass a Dataset, such as "
-            "TensorDataset(features, targets)"
+            f"a {kind} whose items are not pairs of features and a target; pass one Dataset, such as "
+            "TensorDataset(features, targets) or ConcatDataset(datasets)"
         )
 
     # These have a length and items, but their items are no pairs of features and a target.
-    is_array = isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc")
-    if is_array or _holds_arrays(dataset):
+    if isinstance(dataset, Tensor | np.ndarray | Mapping) or hasattr(dataset, "iloc"):
         return f"of type {kind}, not a Dataset; pass one, such as TensorDataset(features, targets)"
 
     for method in ("__getitem__", "__len__"):

@@ -9,6 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Samples, Stored
 from appliance.trainer.tensors.nested_tensors import map_tensors, tensors_in
 
@@ -57,7 +58,7 @@ def can_join(dataset: Rows, other: Rows) -> bool:
 
 def rearrange(dataset: Rows, kept: Indices, other: Rows, taken: Indices) -> Rows:
     """Return a dataset's samples at ``kept``, then those of ``other`` at ``taken``. Taking any needs ``can_join``."""
-    if len(kept) == len(dataset) and not len(taken):
+    if len(kept) == count_samples(dataset) and not len(taken):
         return dataset
     if isinstance(dataset, Rearrangeable):
         return dataset.rearranged(kept, other, taken)

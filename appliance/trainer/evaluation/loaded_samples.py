@@ -8,6 +8,7 @@ from torch import Tensor
 
 from appliance.protocol.settings import Data
 from appliance.trainer.datasets.rearrangement import Rearrangeable, can_join
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.key_arrays import Keys, is_beyond, is_in
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
 from appliance.trainer.evaluation.sample_keys import content_keys, find_keys, id_keys
@@ -164,7 +165,7 @@ def for_validation_only(samples: LoadedSamples, task: Task) -> LoadedSamples | N
         return None
 
     end = len(samples.values)
-    for start in (0, len(task.training)):
+    for start in (0, count_samples(task.training)):
         if np.array_equal(keys, samples.contents[start:end]):
             is_held_out = samples.is_held_out.copy()
             is_held_out[start:end] = True

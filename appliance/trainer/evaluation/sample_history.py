@@ -23,6 +23,7 @@ from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.datasets.rearrangement import rearrange
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
@@ -199,7 +200,7 @@ class SampleHistory:
         origins, doubt = self._find_records(self._origins(started_at=None))
 
         samples = identify_samples(task, data)
-        self.total_samples = len(task.training) + len(task.held_out)
+        self.total_samples = count_samples(task.training) + len(task.held_out)
         if samples is not None:
             if shortage := self._find_shortage(samples):
                 return self._withhold(task, shortage)
@@ -351,7 +352,7 @@ class SampleHistory:
 
         content = "" if files is None else files.content_digest()
         (key,) = id_keys([content])
-        training = np.full(len(task.training), key, np.uint64)
+        training = np.full(count_samples(task.training), key, np.uint64)
         validation = np.full(len(task.held_out), key, np.uint64)
         self._compare(DataRevision.first(training, validation), own)
 

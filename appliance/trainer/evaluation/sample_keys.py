@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import numpy as np
 import torch
 
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.key_arrays import Keys
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.tensors.nested_tensors import tensors_in
@@ -25,8 +26,9 @@ def find_keys(task: Task, dataset: Rows) -> Keys | None:
     ids = task.sample_ids(dataset)
     if ids is not None:
         keys = id_keys(ids)
-        if len(keys) != len(dataset):
-            raise ValueError(f"sample_ids returns {len(keys)} IDs for {len(dataset)} samples")
+        samples = count_samples(dataset)
+        if len(keys) != samples:
+            raise ValueError(f"sample_ids returns {len(keys)} IDs for {samples} samples")
         return keys
     return content_keys(dataset) if isinstance(dataset, Samples) else None
 

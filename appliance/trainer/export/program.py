@@ -9,8 +9,10 @@ import torch
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 from torch.fx import GraphModule
+from torch.utils.data import DataLoader
 
 from appliance.common.errors import OperatorError
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.datasets.sample_datasets import UnevenSamplesError, split_indices
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
 from appliance.trainer.task import Samples, Stored, Task
@@ -180,7 +182,7 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
     """
     data_ranges: list[tuple[int, int]] = []
     for dataset in (task.training, task.held_out):
-        data_ranges.extend(_data_ranges(dataset, count=len(dataset), seen=set()))
+        data_ranges.extend(_data_ranges(dataset, count=count_samples(dataset), seen=set()))
 
     for name, tensor in tensors.items():
         if not isinstance(tensor, Tensor) or tensor.layout is not torch.strided:
@@ -223,6 +225,8 @@ def _data_ranges(value: Any, count: int, seen: set[int]) -> Iterator[tuple[int, 
         item_count = 0 if len(value) >= count else count  # inside a sample, arrays of any length are data
         for item in items:
             yield from _data_ranges(item, item_count, seen)
+    elif isinstance(value, DataLoader):
+        yield from _data_ranges(value.dataset, count, seen)
     elif isinstance(value, Stored) or (count > 0 and _is_dataset(value)):
         for attribute in vars(value).values():
             attribute_count = min(count, len(value))

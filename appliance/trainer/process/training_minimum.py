@@ -2,6 +2,8 @@
 
 from appliance.common.small_counts import MIN_ROWS
 from appliance.tables.errors import EmptySetError, SmallCohortError
+from appliance.trainer.datasets.plain_datasets import has_own_sample_format
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.sample_identity import Selection
 from appliance.trainer.task import Task
 
@@ -13,7 +15,8 @@ def check_training_minimum(task: Task, loaded_samples: int) -> str:
     no larger dataset is known.
     Raises SmallCohortError if the study has selected them from a larger dataset.
     """
-    selections = [Selection(training=len(task.training), total=loaded_samples)]
+    rows = count_samples(task.training)
+    selections = [Selection(training=rows, total=loaded_samples)]
     selections += getattr(getattr(task, "identity", None), "selections", ())
     small = [each for each in selections if each.training < MIN_ROWS]
     if not small:
@@ -27,9 +30,11 @@ def check_training_minimum(task: Task, loaded_samples: int) -> str:
             "one with another split, or with this site in rounds.validation_only"
         )
 
-    rows = len(task.training)
     if rows < MIN_ROWS:
-        return f"fewer than {MIN_ROWS} rows train here, so an update can reveal them; add rows, or refuse the study"
+        warning = f"fewer than {MIN_ROWS} rows train here, so an update can reveal them; add rows, or refuse the study"
+        if has_own_sample_format(task):
+            warning += f". The training set's size is {rows}, which is the update's weight and must count samples"
+        return warning
     return (
         f"the {rows} training rows belong to fewer than {MIN_ROWS} persons or groups. If these are persons, this "
         "site's update can reveal them: add persons, or refuse the study"

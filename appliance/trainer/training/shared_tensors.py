@@ -22,6 +22,7 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
+from appliance.trainer.datasets.plain_datasets import has_own_sample_format
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.forward_pass import run_network
 from appliance.trainer.tensors.nested_tensors import CPU, map_tensors, to_device
@@ -293,7 +294,8 @@ def _initialize_lazy_modules(
     if not _find_uninitialized(module):
         return
 
-    dataset = task.training if len(task.training) else task.held_out
+    is_readable = len(task.training) > 0 and not has_own_sample_format(task)
+    dataset = task.training if is_readable or not len(task.held_out) else task.held_out
     first_index = torch.zeros(1, dtype=torch.int64)
     features, _ = next(iter(dataset.batches([first_index])))
     if is_private:

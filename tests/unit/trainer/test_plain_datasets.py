@@ -109,21 +109,6 @@ class SizedStream(IterableDataset):
         return len(TENSORS)
 
 
-class IndexedLoader(DataLoader):
-    def __getitem__(self, index):
-        return self.dataset[index]
-
-
-class WrappedLoader:
-    loader = DataLoader(TENSORS, batch_size=4)
-
-    def __iter__(self):
-        return iter(self.loader)
-
-    def __len__(self):
-        return len(self.loader)
-
-
 @pytest.mark.parametrize("training", [Pairs(), SizedStream(), FEATURES, FEATURES.numpy(), list(FEATURES)])
 def test_own_loop_gets_what_its_task_has_passed(training):
     task = OwnLoop(training)
@@ -150,44 +135,28 @@ def test_local_only_training_is_skipped_if_only_an_own_loop_can_read_the_trainin
     assert "map-style" in local_model._skip_reason(Trainer(SETTINGS, OwnLoop(FEATURES)))
 
 
-def test_check_names_a_training_set_that_only_an_own_loop_can_read():
-    trainer = Trainer(SETTINGS, OwnLoop(SizedStream()))
-    with pytest.raises(OperatorError, match="IterableDataset"):
-        trainer.dry_run(trainer.initial_model())
-
-
 @pytest.mark.parametrize(
-    ("training", "cause"),
+    "columns",
     [
-        (DataLoader(TENSORS), r"loader\.dataset"),
-        (IndexedLoader(TENSORS, batch_size=4), r"loader\.dataset"),
-        ((FEATURES, LABELS), "tuple"),
-        ([FEATURES, LABELS], "list"),
-        ((FEATURES, FEATURES, FEATURES, LABELS), "tuple"),
-        ([FEATURES, LABELS, LABELS], "list"),
-        ([TEXTS, LABELS.tolist()], "list"),
-        ((TEXTS, TEXTS, LABELS), "tuple"),
-        (list(zip(*TENSORS, strict=True)), "list"),
-        ([FEATURES, FEATURES, FEATURES, LABELS], "list"),
-        ([Pairs(), Pairs()], "list"),
-        ([TENSORS] * 10, "ConcatDataset"),
-        ([Samples(FEATURES, LABELS)] * 2, "ConcatDataset"),
-        ([DataLoader(TENSORS, batch_size=12)] * 2, "ConcatDataset"),
-        (WrappedLoader(), "__getitem__"),
-        ({"features": FEATURES, "labels": LABELS}, "dict"),
-        ("scans", "path"),
-        (iter(TENSORS), "__getitem__"),
+        (FEATURES, LABELS),
+        [FEATURES, LABELS],
+        (FEATURES, FEATURES, LABELS),
+        (TEXTS, LABELS.tolist()),
+        [FEATURES.tolist(), LABELS.tolist()],
+        list(zip(*TENSORS, strict=True)),
+        [TENSORS] * 10,
+        {"features": FEATURES, "labels": LABELS},
     ],
 )
-def test_own_loop_is_weighted_only_by_a_number_of_samples(training, cause):
-    with pytest.raises(OperatorError, match=cause):
-        Trainer(SETTINGS, OwnLoop(training))
+def test_columns_are_rejected_unless_an_own_loop_reads_them(columns):
+    with pytest.raises(OperatorError, match=r"training set.*TensorDataset"):
+        Trainer(SETTINGS, create_task(columns, TENSORS))
 
-
-@pytest.mark.parametrize("sample", [TENSORS[0], "report", Path("scan.nii"), {"text": "report", "label": 0}])
-def test_short_list_of_samples_is_not_taken_for_columns(sample):
-    task = wrap_datasets(OwnLoop([sample] * 2))
-    assert len(task.training) == 2
+    task = OwnLoop(columns)
+    assert Trainer(SETTINGS, task).samples == len(columns)
+    task.held_out = columns
+    with pytest.raises(OperatorError, match=r"validation set.*TensorDataset"):
+        wrap_datasets(task)
 
 
 @pytest.mark.parametrize(
