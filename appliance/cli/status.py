@@ -127,7 +127,7 @@ def _render_headline(state: Status) -> Text:
     else:
         leader_text = f"{state.leader} is the leader."
 
-    if state.problems:
+    if state.distinct_problems:
         verdict_style = "bold red"
     elif state.leader is None or state.member_requests:
         verdict_style = "bold"
@@ -145,7 +145,7 @@ def _render_counts(state: Status) -> Text:
 
 
 def _render_problems(state: Status) -> Iterator[RenderableType]:
-    for problem in state.problems:
+    for problem in state.distinct_problems:
         since = ""
         if problem.since_s is not None:
             since = f" For {format_duration(problem.since_s)}."
@@ -202,7 +202,7 @@ def _render_studies(state: Status) -> Iterator[RenderableType]:
         grid.add_row(Text(study.name), Text(summary))
     yield grid
 
-    explained = {problem.study for problem in state.problems if problem.command}
+    explained = {problem.study for problem in state.distinct_problems if problem.command}
     for study in state.studies:
         if study.is_preempted or study.name in explained:
             continue

@@ -403,7 +403,7 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
 
     A notice is printed once, when its key appears.
     """
-    for problem in status.problems:
+    for problem in status.distinct_problems:
         if _needs_notice(problem, status, view):
             yield problem.key, _describe_problem(problem)
     yield from _data_notices(status, view.name)

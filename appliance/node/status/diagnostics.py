@@ -49,14 +49,15 @@ EXPIRY_KINDS = frozenset({"certificate", "authority", fault_table.SHARED_CRL_EXP
 STARTUP_GRACE_S = 60.0
 """Time allowed after startup for the nodes to connect to each other."""
 
-_ABSENCE_FAULT_AREAS = frozenset({"training", "state", "trainer", "task", "disk"})
+_ABSENCE_FAULT_AREAS = frozenset({"training", "state", "trainer", "task"})
 """A fault in one of these areas is reported instead of this site's absence."""
 
 
 def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     """Return the status with its derived fields filled in, such as ``verdict``, ``nodes`` and ``problems``."""
-    problems = _merge_code_failures(list(_find_problems(status, faults)), status.node)
-    problems.sort(key=lambda problem: not problem.stops)  # the problems that stop training come first
+    problems = _mark_code_failures(list(_find_problems(status, faults)), status.node)
+    problems.sort(key=lambda problem: (problem.is_duplicate, not problem.stops))
+    distinct = [problem for problem in problems if not problem.is_duplicate]
 
     underway = describe_activity(status)
     if status.loading:
@@ -65,10 +66,10 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     return replace(
         status,
         nodes=build_node_views(status),
-        must_be_zero=count_problems(status, problems),
+        must_be_zero=count_problems(status, distinct),
         underway=underway,
         round_progress=describe_round_progress(status),
-        verdict=summarize_health(status, problems),
+        verdict=summarize_health(status, distinct),
         trend=describe_trend(status),
         quality=build_quality_view(status),
         spare=count_quorum(status).spare,
@@ -97,15 +98,13 @@ class FirstSeenTracker:
                 problems.append(problem)
 
         missing_s = {problem.node: problem.since_s for problem in problems if problem.kind.startswith("site-")}
-        for problem in problems:
-            if problem.kind == CODE_FAILED.kind and problem.stops:  # it has replaced the site's absence
-                missing_s[problem.node] = problem.since_s
         node_views = {node: replace(view, since_s=missing_s.get(node)) for node, view in status.nodes.items()}
         return replace(status, problems=problems, nodes=node_views)
 
 
 def _find_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemView]:
-    yield from _consensus_problems(status)
+    for problem in _consensus_problems(status):
+        yield replace(problem, is_duplicate="disk" in status.fault_areas)
     yield from _path_problems(status)
     yield from _fault_problems(status, faults)
     yield from _relay_problems(status)
@@ -116,33 +115,33 @@ def _find_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemV
     yield from host_problems(status)
 
 
-def _merge_code_failures(problems: list[ProblemView], local_node: NodeName) -> list[ProblemView]:
-    """Report a failure of a study's code once. It explains a site's absence, and this site's fault says more."""
+def _mark_code_failures(problems: list[ProblemView], local_node: NodeName) -> list[ProblemView]:
+    """Mark the duplicates of a failure of a study's code. It explains an absence, and this site's fault says more."""
     absences = {problem.node: problem for problem in problems if problem.kind == table.ABSENCES["task"].kind}
     failed_sites = {problem.node for problem in problems if problem.kind == CODE_FAILED.kind}
     has_fault = any(problem.kind == fault_table.ERRORS["training"].kind for problem in problems)
 
-    merged = []
+    marked = []
     for problem in problems:
         absence = absences.get(problem.node)
         if problem is absence and problem.node in failed_sites:
-            continue
-
-        if problem.kind != CODE_FAILED.kind:
-            merged.append(problem)
+            marked.append(replace(problem, is_duplicate=True))
+        elif problem.kind != CODE_FAILED.kind:
+            marked.append(problem)
         elif problem.node != local_node:
-            merged.append(replace(problem, stops=absence is not None and absence.stops))
-        elif not has_fault:
-            merged.append(replace(problem, command=""))  # it would be the command that shows this problem
-    return merged
+            marked.append(replace(problem, stops=absence is not None and absence.stops))
+        else:
+            # Its command would be the one that shows this problem.
+            marked.append(replace(problem, command="", is_duplicate=has_fault))
+    return marked
 
 
 def _consensus_problems(status: Status) -> Iterator[ProblemView]:
     """Yield the reason why this node has no leader, unless an election has only just begun."""
     if status.leader is not None:
         return
-    if "members" in status.fault_areas or "disk" in status.fault_areas:
-        return  # that fault is reported separately, and explains the missing leader
+    if "members" in status.fault_areas:
+        return  # a membership fault is reported separately, and explains the missing leader
 
     count = count_quorum(status)
     # The messages count the other voters, without this node.
@@ -269,7 +268,7 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
             problem = table.SITE_CUT_OFF
 
         route = status.network.routes.get(node)
-        yield report(
+        view = report(
             for_host(problem, status, node),
             node=node,
             stops=node in blocking,
@@ -279,3 +278,5 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
             active_study=study_name,
             cause="" if route is None else f"{status.node} cannot reach it: {route.text}. ",
         )
+        has_hung_disk = node == status.node and "disk" in status.fault_areas
+        yield replace(view, is_duplicate=has_hung_disk)

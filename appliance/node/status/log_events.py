@@ -55,7 +55,7 @@ class ProblemLogger:
     def lines(self, status: Status) -> Iterator[LogLine]:
         """Yield the messages that are due."""
         active: set[_Key] = set()
-        for problem in status.problems:
+        for problem in status.distinct_problems:
             key = problem.key
             active.add(key)
             if key in self._logged:

@@ -162,7 +162,8 @@ def with_admission_remedy(status: Status) -> Status:
     problems = []
     for problem in status.problems:
         if problem.kind == NOT_ADMITTED.kind:
-            problems.append(report(NOT_ADMITTED, stops=True, since_s=problem.since_s, local=status.node))
+            advised = report(NOT_ADMITTED, stops=True, since_s=problem.since_s, local=status.node)
+            problems.append(msgspec.structs.replace(advised, is_duplicate=problem.is_duplicate))
         else:
             problems.append(problem)
     return msgspec.structs.replace(status, problems=problems)

@@ -19,6 +19,7 @@ class ProblemView(Struct, frozen=True):
         stops: whether the problem blocks the cluster's progress.
         since_s: seconds since this node first saw the problem; None if not applicable.
         waits_for: the sites that a blocked study waits for; empty if there are none, or this node does not know.
+        is_duplicate: whether another problem explains this one. It is listed for programs that look for its kind.
     """
 
     kind: str
@@ -31,6 +32,7 @@ class ProblemView(Struct, frozen=True):
     since_s: float | None = None
     on: str = ""
     waits_for: list[NodeName] = []
+    is_duplicate: bool = False
 
     @property
     def key(self) -> tuple[str, NodeName | None, StudyName | None]:

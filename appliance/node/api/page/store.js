@@ -246,6 +246,7 @@ function handleEvents(events) {
       updateFinished(JSON.parse(data));
     } else if (name === "status") {
       store.status = withFinished(JSON.parse(data));
+      store.status.problems = store.status.problems.filter((problem) => !problem.is_duplicate);
       store.receivedAt = performance.now();
       store.disconnected = null;
       evictDeletedStudies();

@@ -2,12 +2,15 @@
 
 import pytest
 from msgspec.structs import replace
+from rich.console import Console
 
+from appliance.cli.status import _render_problems
 from appliance.cli.study import code_failures
 from appliance.cli.study import wait as study_wait
 from appliance.cli.study.code_failures import CodeFailureTimer
 from appliance.common.errors import OperatorError
-from appliance.node.status.diagnostics import diagnose
+from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
+from appliance.node.status.log_events import ProblemLogger
 from appliance.node.status.study_views import _with_data_problems
 from appliance.sdk.views.studies import SiteView
 from appliance.trainer.programs.program import describe_exit
@@ -42,10 +45,44 @@ def observe(*periods):
 
 def test_status_lists_each_sites_failure_once_and_promises_no_end():
     status = failing()
-    assert sorted(problem.node for problem in status.problems if problem.node) == sorted(NODES)
-    assert [problem.kind for problem in status.problems if problem.node == status.node] == ["fault-training"]
+    assert sorted(problem.node for problem in status.distinct_problems if problem.node) == sorted(NODES)
+    assert [problem.kind for problem in status.distinct_problems if problem.node == status.node] == ["fault-training"]
     assert status.studies[0].left_s is None
     assert failing(NODES[:1]).studies[0].left_s == 28.0
+
+
+def test_programs_find_failing_code_by_each_released_kind():
+    status = failing()
+    found = {(problem.kind, problem.node) for problem in status.problems}
+    for node in NODES:
+        assert ("code-failed", node) in found
+        assert ("fault-training" if node == status.node else "site-task", node) in found
+
+
+def test_people_see_no_duplicate_problem(capsys):
+    status = FirstSeenTracker().add_durations(failing(), 0.0)
+    status = replace(status, problems=[replace(problem, since_s=60.0) for problem in status.problems])
+    duplicates = [problem for problem in status.problems if problem.is_duplicate]
+    assert len(duplicates) == len(NODES)
+
+    Console(width=1000).print(*_render_problems(status))
+    printed = capsys.readouterr().out
+    logged = [line.text for line in ProblemLogger().lines(status)]
+    notices = dict(study_wait._notices(status, status.studies[0]))
+    for problem in status.problems:
+        assert (problem.what in printed) is not problem.is_duplicate
+    for problem in duplicates:
+        assert problem.what not in logged
+        assert problem.key not in notices
+    assert status.must_be_zero["other problems"] == len(NODES)
+
+
+def test_hung_disk_keeps_the_kinds_that_it_explains_as_duplicates():
+    status = healthy()
+    sites = {**status.sites, status.node: SiteView.missing("trainer")}
+    status = diagnose(replace(status, leader=None, leader_since_s=60.0, sites=sites, fault_areas=["disk"]))
+    assert {problem.kind for problem in status.problems} == {"no-leader", "site-trainer"}
+    assert not status.distinct_problems
 
 
 def test_wait_ends_with_the_place_of_the_traceback(monkeypatch):
