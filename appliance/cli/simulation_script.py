@@ -104,7 +104,7 @@ def naming_omitted_files(draft: Draft) -> Iterator[None]:
         yield
     except OperatorError as error:
         message = str(error)
-        for name in find_omitted(draft.omitted, draft.weights):
+        for name in find_omitted([*draft.ignored, *draft.omitted], draft.weights):
             if f"{name}'" in message:
                 path = (draft.source or Path()) / name
                 remedy = f"the bundle lacks {name}: add --include {name} for text, or else --weights {path}"

@@ -34,7 +34,8 @@ class Draft:
         code: the source files to write with the study file.
         bundle: the code that the study carries, if any.
         source: the directory that the bundle comes from.
-        omitted: the entries of ``source`` that the bundle lacks.
+        ignored: the files of ``source`` that the bundle lacks only because Git ignores them.
+        omitted: the other entries of ``source`` that the bundle lacks.
         excluded: the paths in ``source`` that are sites' data, or that ``--exclude`` names.
         weights: the files that ``--weights`` pins for the study's code, by their names in ``task.files``.
     """
@@ -46,6 +47,7 @@ class Draft:
     code: dict[Path, str] = field(default_factory=dict)
     bundle: Bundle | None = None
     source: Path | None = None
+    ignored: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
     excluded: list[str] = field(default_factory=list)
     weights: dict[str, PinnedFile] = field(default_factory=dict)

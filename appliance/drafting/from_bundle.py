@@ -7,11 +7,12 @@ import os
 import re
 import shutil
 import tomllib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
+from appliance.drafting.bundle_selection import Selection, select_files
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.study_text import Target, pair, render, render_script, render_script_arguments
 from appliance.protocol.bundle import LISTING_FILE, Bundle
@@ -20,12 +21,11 @@ from appliance.study_setup.bundle_files import (
     EXCLUDED_FILE,
     SOURCE_LINK,
     SUFFIX,
-    collect_files,
     find_bundle_folder,
     read_bundle,
     write_bundle,
 )
-from appliance.study_setup.study_file import load_study
+from appliance.study_setup.study_file import load_study, parse_study
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 
@@ -58,15 +58,16 @@ def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]
         warnings.append(f"{source} has both the code and a site's data. Check that the bundle's files have no data.")
     draft = dataclasses.replace(draft, excluded=excluded, warnings=warnings)
 
-    files: dict[str, str] = {}
-    omitted: list[str] = []
+    selection = Selection(files={})
     if source.exists() or not draft.code:  # the directory for a template's code may not exist yet
-        files, omitted = collect_files(source, include, out, excluded)
+        entries = task_type(parse_study(draft.text, out).task).entry_files
+        entry = next((name for name in entries if os.path.exists(source / name)), entries[0])
+        selection = select_files(source, entry, include, out, excluded)
 
     for path, text in draft.code.items():
         name = path.relative_to(source).as_posix()
-        files[name] = text
-    return with_bundle(draft, files, source, omitted)
+        selection.files[name] = text
+    return with_bundle(draft, selection, source)
 
 
 def relative_names(paths: Collection[Path], directory: Path) -> list[str]:
@@ -102,9 +103,9 @@ def inherit_bundle(draft: Draft, out: Path, study_file: Path, private: Collectio
     files = read_bundle(folder, study.task.bundle or "").files
     source = (folder / SOURCE_LINK).resolve()
     if not source.is_dir():
-        return with_bundle(draft, files, source=None, omitted=[])
+        return with_bundle(draft, Selection(files=dict(files)), source=None)
     if task_type(study.task).has_server_app:
-        return with_bundle(draft, files, source, omitted=[])
+        return with_bundle(draft, Selection(files=dict(files)), source)
 
     excluded = relative_names(private, source)
     include = []
@@ -128,8 +129,9 @@ def read_excluded(study_file: Path) -> list[Path]:
     return [source / name for name in names]
 
 
-def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omitted: list[str]) -> Draft:
+def with_bundle(draft: Draft, selection: Selection, source: Path | None) -> Draft:
     """Return a draft that pins these files, and lists them."""
+    files = selection.files
     bundle = Bundle(files)
     size_kb = bundle.size / 1000
     if len(files) == 1:
@@ -138,9 +140,18 @@ def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omi
         heading = f"these {len(files)} files ({size_kb:,.1f} kB) go to all members:"
     report = [*draft.report, ("bundle", heading)]
     report += [("", path) for path in bundle.paths]
+    report += selection.report
 
-    text = _pin(draft.text, bundle)
-    return dataclasses.replace(draft, text=text, report=report, bundle=bundle, source=source, omitted=omitted)
+    return dataclasses.replace(
+        draft,
+        text=_pin(draft.text, bundle),
+        report=report,
+        warnings=[*draft.warnings, *selection.warnings],
+        bundle=bundle,
+        source=source,
+        ignored=selection.ignored,
+        omitted=selection.omitted,
+    )
 
 
 def _pin(text: str, bundle: Bundle) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.drafting.bundle_selection import select_files
 from appliance.drafting.draft import Draft, PinnedFile
 from appliance.drafting.flower_job import RecordingJob
 from appliance.drafting.from_bundle import with_bundle
@@ -24,7 +25,6 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import PARTITION_KEYS_VERSION
-from appliance.study_setup.bundle_files import collect_files
 from appliance.task_types.flower_app import OWN_DATA_OPTIONS
 from appliance.trainer.flower.capture import common_messages, identify_aggregation, recording_notes, zeroes_integers
 from appliance.trainer.flower.plan import (
@@ -70,9 +70,9 @@ def draft_from_flower(
     if not (folder / "pyproject.toml").is_file():
         raise OperatorError(f"--flower: {folder} has no pyproject.toml, so it is not a Flower app")
 
-    files, omitted = collect_files(folder, choices.include, out)
+    selection = select_files(folder, "pyproject.toml", choices.include, out)
     settings = PlanSettings(run_config=choices.run_config, accepted=list(choices.accepted))
-    bundle = Bundle(files | {PLAN_FILE: json.dumps(settings)})
+    bundle = Bundle(selection.files | {PLAN_FILE: json.dumps(settings)})
     weights: dict[str, PinnedFile] = {}
     if choices.weights:
         weights = find_weights(choices.weights, folder, bundle.files)
@@ -93,7 +93,9 @@ def draft_from_flower(
         try:
             runs = execute_job(replace(job, files_dir=files_dir), site, terminal, digest=choices.digest)
         except OperatorError as error:
-            error.args = (_add_remedy(str(error), folder, find_omitted(omitted, weights)),)
+            omitted = find_omitted([*selection.ignored, *selection.omitted], weights)
+            message = _add_remedy(str(error), folder, omitted)
+            error.args = ("; ".join([message, *selection.warnings]),)
             raise
 
     plan = _derive_plan(runs, choices, target.members)
@@ -109,9 +111,9 @@ def draft_from_flower(
     report += [("", note) for note in recording_notes(runs)]
     report += [("", note) for note in _index_notes(plan, runs)]
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
-    bundled_files = files | {PLAN_FILE: _format_plan(plan)}
+    selection.files[PLAN_FILE] = _format_plan(plan)
     draft = Draft(text=text, report=report, warnings=[*job.find_warnings(), *site_settings.node_config_warnings(task)])
-    draft = with_bundle(draft, bundled_files, folder, omitted)
+    draft = with_bundle(draft, selection, folder)
     if weights:
         return with_weights(draft, weights)
     return draft

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName, StudyName
+from appliance.drafting.bundle_selection import Selection
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import with_bundle
 from appliance.drafting.study_text import comment
@@ -87,7 +88,7 @@ def draft_evaluation(
         return draft
 
     files = api.bundle(study.task.bundle).files
-    return with_bundle(draft, files, source=None, omitted=[])
+    return with_bundle(draft, Selection(files=dict(files)), source=None)
 
 
 def _without_training_options(task: TaskSettings) -> TaskSettings:

@@ -5,7 +5,7 @@ import fnmatch
 import os
 import re
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
@@ -30,7 +30,11 @@ _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\[rn])+[A-Za-
 
 
 def collect_files(
-    folder: Path, include: Collection[str], skip: Path, excluded: Collection[str] = ()
+    folder: Path,
+    include: Collection[str],
+    skip: Path,
+    excluded: Collection[str] = (),
+    is_ignored: Callable[[str], bool] = lambda _: False,
 ) -> tuple[dict[str, str], list[str]]:
     """Return the text of each file to bundle by its relative path, and the omitted paths. Raises OperatorError.
 
@@ -38,20 +42,21 @@ def collect_files(
         include: patterns for the relative paths of further files.
         skip: the study file, which can't be in the bundle that it pins.
         excluded: the relative paths of files and directories that are never read, whatever ``include`` says.
+        is_ignored: whether the file with a relative path is omitted, unless ``include`` matches it.
     """
     files: dict[str, str] = {}
     omitted: list[str] = []
     size = 0
     for name in _walk(folder, prefix="", include=include, excluded=excluded, omitted=omitted):
         is_included = any(fnmatch.fnmatchcase(name, pattern) for pattern in include)
-        if not is_included and not _is_code(name):
+        if not is_included and not is_code(name):
             omitted.append(name)
             continue
 
         path = folder / name
         if path.resolve() == skip.resolve():
             continue
-        if not is_included and _is_study_file(path):
+        if not is_included and (_is_study_file(path) or is_ignored(name)):
             omitted.append(name)
             continue
 
@@ -80,7 +85,7 @@ def _is_study_file(path: Path) -> bool:
     return path.suffix == ".toml" and os.path.exists(path.with_suffix(SUFFIX) / LISTING_FILE)
 
 
-def _is_code(name: str) -> bool:
+def is_code(name: str) -> bool:
     """Return whether the file with this relative path is bundled by default."""
     is_hidden = name.startswith(".") or "/." in name
     if is_hidden or name in _FOREIGN_DIRECTORY_MARKERS:

@@ -95,10 +95,15 @@ class TaskType:
         self._validate_entry_point(bundle)
         validate_paths([*bundle.files, *self.task.files])
 
-    def _validate_entry_point(self, bundle: Bundle) -> None:
+    @property
+    def entry_files(self) -> tuple[str, ...]:
+        """The paths in a bundle, of which one must be the file that the code starts from."""
         module, _, _factory = self.task.name.partition(":")
         module_path = module.replace(".", "/")
-        has_module = f"{module_path}.py" in bundle.files or f"{module_path}/__init__.py" in bundle.files
+        return f"{module_path}.py", f"{module_path}/__init__.py"
+
+    def _validate_entry_point(self, bundle: Bundle) -> None:
+        has_module = any(name in bundle.files for name in self.entry_files)
         if ":" not in self.task.name or not has_module:
             raise OperatorError("task.name: must be MODULE:FACTORY, with a module among the files of task.bundle")
 

@@ -43,6 +43,10 @@ class FlowerApp(Program):
     def entry_point(self) -> str:
         return self.noun
 
+    @property
+    def entry_files(self) -> tuple[str, ...]:
+        return ("pyproject.toml",)
+
     def _validate_entry_point(self, bundle: Bundle) -> None:
         if "pyproject.toml" not in bundle.files:
             raise OperatorError("task.name: flower needs a pyproject.toml among the files of task.bundle")

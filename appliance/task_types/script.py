@@ -69,7 +69,11 @@ class Script(Program):
             text += f" with the arguments {shlex.join(arguments)}"
         return text
 
+    @property
+    def entry_files(self) -> tuple[str, ...]:
+        return (str(self.task.options.get("script")),)
+
     def _validate_entry_point(self, bundle: Bundle) -> None:
-        script = str(self.task.options.get("script"))
+        (script,) = self.entry_files
         if not script.endswith(".py") or script not in bundle.files:
             raise OperatorError("task.options.script: must name a .py file among the files of task.bundle")

@@ -62,6 +62,7 @@ LICENCES = {
     "mpmath": "BSD-3-Clause",
     "onnxruntime": "MIT",
     "onnxscript": "MIT",
+    "pathspec": "MPL-2.0",
     "propcache": "Apache-2.0",
     "protobuf": "BSD-3-Clause",
     # Its metadata has only its own licence. LICENSE.txt lists those of the linked libraries.

@@ -31,10 +31,15 @@ from appliance.study_setup.pinned_files import SUFFIX as FILES_SUFFIX
 from appliance.study_setup.pinned_files import find_files_directory
 from appliance.study_setup.study_file import parse_valid_study
 from appliance.task_types.registry import task_type
+from appliance.task_types.script import Script
 
 _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12
 _MAX_SHOWN_IN_DIRECTORY = 3
+_INITIAL_MODEL_NOTE = (
+    "all members get the initial weights and buffers of the site that starts the study, so they must not come from "
+    "its data or from a private checkpoint"
+)
 
 
 def review_and_write(
@@ -206,12 +211,13 @@ def _group_omitted(omitted: list[str], bundled: Collection[str]) -> list[str]:
     return sorted(grouped, key=lambda entry: "/" in entry)
 
 
-def _describe_omitted(omitted: list[str]) -> str:
+def _list_omitted(entries: list[str], bundled: Collection[str]) -> str:
+    omitted = _group_omitted(entries, bundled)
     shown = ", ".join(omitted[:_MAX_SHOWN_OMITTED])
     num_hidden = len(omitted) - _MAX_SHOWN_OMITTED
     if num_hidden > 0:
         shown += f" and {num_hidden} more"
-    return f"{shown}; to send a text file, add --include PATH; to pin pretrained weights, add --weights PATH"
+    return shown
 
 
 def report_left_out(draft: Draft, study: Study) -> Iterator[tuple[str, str]]:
@@ -220,12 +226,18 @@ def report_left_out(draft: Draft, study: Study) -> Iterator[tuple[str, str]]:
         yield "excluded", f"{', '.join(draft.excluded)} (sites' data, or --exclude)"
 
     bundled = () if draft.bundle is None else draft.bundle.paths
+    if ignored := find_omitted(draft.ignored, study.task.files):
+        remedy = "to send a file, add --include PATH, or a pattern such as 'conf/*.yaml'"
+        yield "ignored", f"{_list_omitted(ignored, bundled)} (omitted by Git's rules); {remedy}"
     if omitted := find_omitted(draft.omitted, study.task.files):
-        yield "omitted", _describe_omitted(_group_omitted(omitted, bundled))
+        remedy = "to send a text file, add --include PATH; to pin pretrained weights, add --weights PATH"
+        yield "omitted", f"{_list_omitted(omitted, bundled)}; {remedy}"
 
 
 def _print_summary(draft: Draft, study: Study, out: Path, cluster: StartCheck | None) -> None:
     lines = [*draft.report, *report_left_out(draft, study)]
+    if isinstance(task_type(study.task), Script) and not study.initial:
+        lines.append(("initial", _INITIAL_MODEL_NOTE))
     if cluster is None:
         lines.append(("assumes", _describe_assumptions(study)))
     if is_given("label"):
