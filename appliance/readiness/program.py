@@ -26,12 +26,14 @@ from appliance.local.simulation.site import SiteSetup, Submission, create_initia
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.study import Study
+from appliance.readiness.initial_tensors import report_initial_tensors
 from appliance.readiness.participation import find_exclusion
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import unaccounted_warning
 from appliance.study_setup.base_model import BaseModel
 from appliance.system.log_levels import errors_only
 from appliance.system.terminal import is_interactive, lending_terminal
+from appliance.task_types.registry import task_type
 from appliance.trainer.programs import program
 
 _UNCHANGED_WARNING = (
@@ -86,6 +88,8 @@ def dry_run_program(
     lines = report_rows("python", [escape_unprintable(site.settings.python)])
     lines += report_rows("model", [f"{size} per update"])
     lines += report_rows("one round", _describe_round(update, before, metrics))
+    if not task_type(study.task).has_server_app:
+        lines += report_initial_tensors(model, None if update is None else update.weights, base)
     if update is not None and has_same_parameters(model, update.weights):
         lines.append(format_warning(_UNCHANGED_WARNING))
 
