@@ -4,6 +4,7 @@
 
 DIR has a directory of images for each site, and one named test. bench/README.md describes the default ones.
 A case is named like frozen-federated or tuned-pooled. In frozen-classes and tuned-classes, each site has one class.
+A case that ends in -lda adds --compute-last-layer.
 The studies run in the product's simulation, on one core. Each seed has its own validation split.
 """
 
@@ -33,7 +34,8 @@ from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from bench import isolation
 
-CASES = [f"{layers}-{sites}" for layers in ("frozen", "tuned") for sites in ("federated", "classes", "pooled")]
+SITES = ("federated", "federated-lda", "classes", "classes-lda", "pooled")
+CASES = [f"{layers}-{sites}" for layers in ("frozen", "tuned") for sites in SITES]
 FEATURES = {}
 """The frozen backbone's output, by the digest of its input."""
 
@@ -60,9 +62,10 @@ def build_caching_network(options, weights):
 
 
 def draft_study(case, sites, weights, work):
-    # A single site gets ordinary training, which is the baseline.
     target = Target("images", members=len(sites))
-    choices = ImageChoices(weights=weights, size=64, freeze=case.startswith("frozen"))
+    choices = ImageChoices(
+        weights=weights, size=64, freeze=case.startswith("frozen"), compute_last_layer=case.endswith("-lda")
+    )
     draft = draft_from_images("skew", sites, choices, weights.parent, target)
 
     file = work / "skew.toml"

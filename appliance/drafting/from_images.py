@@ -44,7 +44,7 @@ _MIN_IMAGES_PER_ROUND = 800
 _MAX_EPOCHS = 10
 _HELD_OUT = 0.2
 _MIN_ADMITTED_FRACTION = 0.75
-"""If the minimum counts admit fewer of the images to a computed last layer, the layer is trained instead."""
+"""If the minimum counts admit fewer of the images to a computed last layer, the draft warns."""
 _FLAWLESS = re.compile(r"(?i)(good|ok|okay|pass(ed)?|intact|clean|un(infect|damag|crack|affect)ed)([ _-].*)?")
 """Names of the negative class in inspection and microscopy. In a table, a good outcome may be the event."""
 _UNCERTAIN_WARNING = (
@@ -67,6 +67,7 @@ class ImageChoices:
     size: int | None = None
     group: str | None = None
     freeze: bool = False
+    compute_last_layer: bool = False
     has_code: bool = False
     label: str | None = None
 
@@ -101,6 +102,7 @@ class _Images:
         max_site_images: the largest number of images that a site has in one directory; at least 1.
         admitted_fraction: about how many of the images are in a class that their site may sum.
         rare_classes: the classes that have images, but that no site may sum.
+        incomplete_sites: the directories of training images that lack a class.
         report: the report's lines about each directory.
         group: the user's choice, or else what names the patients in all tables of labels, or None.
     """
@@ -110,6 +112,7 @@ class _Images:
     max_site_images: int
     admitted_fraction: float
     rare_classes: list[str]
+    incomplete_sites: list[str]
     report: list[tuple[str, str]]
     warnings: list[str]
     group: str | None
@@ -123,12 +126,12 @@ def draft_from_images(
         raise OperatorError("images need protocol 3; once all members are upgraded: p2pfl-node member finalize")
     if choices.label and not target.has_protocol_4:
         raise OperatorError("--label needs protocol 4 for images; until then, set columns.class in node.toml")
+    obstacle = _find_lda_obstacle(choices, sites, target)
+    if choices.compute_last_layer and obstacle:
+        raise OperatorError(f"--compute-last-layer {obstacle}")
 
     images = _find_images(sites, choices)
-    shown_classes = format_examples(images.classes, limit=20)
-    if len(images.classes) == 2:
-        shown_classes += " (positive)"
-    report = [*images.report, ("classes", shown_classes)]
+    report = [*images.report, ("classes", _describe_classes(images.classes))]
 
     survey = survey_images(images.paths, bit_depth=16)
     lines = [*images.warnings, *survey.depth_warnings(survey.bit_depth)]
@@ -140,27 +143,28 @@ def draft_from_images(
 
     batch_norm = _choose_batch_norm(choices, target)
     options = _render_options(choices, images, survey.bit_depth, target)
-    computes_layer = False
     if choices.has_code:
         file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
     else:
         task = pair("name", IMAGE_TASK)
-        obstacle = _find_lda_obstacle(choices, images, sites, target)
-        computes_layer = choices.weights is not None and not obstacle
-        options += _render_model(choices, batch_norm, code_dir, computes_layer=computes_layer)
+        options += _render_model(choices, batch_norm, code_dir)
         if choices.weights and _is_export(choices.weights):
             warnings.append(_EXPORT_WARNING)
         report.append(("model", _describe_model(choices)))
-        if computes_layer:
+        if choices.compute_last_layer:
             report.append(("last layer", "computed from sums, which disclose more than training"))
-            warnings += _rare_class_warnings(images.rare_classes)
-        elif choices.weights:
-            report.append(("last layer", f"trained, because {obstacle}"))
+            warnings += _rare_class_warnings(images)
+        elif images.incomplete_sites and not obstacle:
+            text = (
+                f"trained, which is less accurate if sites lack classes ({format_examples(images.incomplete_sites)}). "
+                "--compute-last-layer avoids that, but discloses more"
+            )
+            report.append(("last layer", text))
 
     training = _choose_training(choices, batch_norm, images.max_site_images)
     is_binary = len(images.classes) == 2
-    if computes_layer and choices.freeze:
+    if choices.compute_last_layer and choices.freeze:
         text = render_computed_layer(name, task + options, training, target, is_binary=is_binary)
     else:
         text = render(name, task + options, training, watch="loss", target=target, is_binary=is_binary)
@@ -246,6 +250,7 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     max_site_images = 1
     listed_images = 0
     admitted_counts = Counter[str]()
+    site_classes = dict[Path, int]()
     for data, listing in listings:
         root = listing.root
         counts = Counter(image.class_name for image in listing.images)
@@ -266,6 +271,7 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
         paths += [root / image.file for image in listing.images]
         if root != data.held_out:
             listed_images += len(listing.images)
+            site_classes[root] = len(set(class_indices(names, classes)))
             admitted = _find_admitted(data, listing, group)
             for name, index in zip(admitted, class_indices(admitted, classes), strict=True):
                 admitted_counts[classes[index]] += counts[name]
@@ -287,6 +293,7 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
         max_site_images=max_site_images,
         admitted_fraction=admitted_counts.total() / max(1, listed_images),
         rare_classes=[name for name in classes if total_counts[name] and not admitted_counts[name]],
+        incomplete_sites=[str(short_path(root)) for root, count in site_classes.items() if count < len(classes)],
         report=report,
         warnings=warnings,
         group=group,
@@ -307,23 +314,29 @@ def _find_admitted(data: Data, listing: Listing, group: str | None) -> list[str]
     return [name for name in persons if len(persons[name]) * training_fraction >= MIN_ROWS]
 
 
-def _find_lda_obstacle(choices: ImageChoices, images: _Images, sites: Sequence[Data], target: Target) -> str:
-    """Return why a study can't compute its last layer from sums; otherwise an empty string."""
+def _find_lda_obstacle(choices: ImageChoices, sites: Sequence[Data], target: Target) -> str:
+    """Return what computing the last layer needs, and this study lacks; otherwise an empty string."""
+    if choices.weights is None:
+        return "needs a pretrained network; add --weights"
     if target.protocol < LDA_LAYER_VERSION:
-        return f"computing it needs protocol {LDA_LAYER_VERSION}"
+        return f"needs protocol {LDA_LAYER_VERSION}; once all members are upgraded: p2pfl-node member finalize"
     if target.members < MIN_UPDATES:
-        return "computing it needs secure aggregation"
+        return f"needs secure aggregation, and so {MIN_UPDATES} or more sites"
     if any(data.epsilon for data in sites):
-        return "the dataset has a privacy budget"
+        return "needs a dataset without a privacy budget, because its sums have no noise"
     if not has_linear_last_layer(choices.architecture or DEFAULT_ARCHITECTURE):
-        return "it is not a linear layer with a bias"
-    remaining_classes = len(images.classes) - len(images.rare_classes)
-    if images.admitted_fraction < _MIN_ADMITTED_FRACTION or remaining_classes < 2:
-        return f"too many classes have fewer than {MIN_ROWS} training images or persons at a site"
+        return "needs a linear last layer with a bias; choose another --architecture"
     return ""
 
 
-def _rare_class_warnings(classes: Sequence[str]) -> list[str]:
+def _rare_class_warnings(images: _Images) -> list[str]:
+    classes = images.rare_classes
+    remaining_classes = len(images.classes) - len(classes)
+    if images.admitted_fraction < _MIN_ADMITTED_FRACTION or remaining_classes < 2:
+        return [
+            f"too many classes here have fewer than {MIN_ROWS} training images or persons at a site, and the computed "
+            "last layer leaves those images out. Unless other sites have enough, remove --compute-last-layer."
+        ]
     if not classes:
         return []
     return [
@@ -361,6 +374,13 @@ def _choose_training(choices: ImageChoices, batch_norm: BatchNormMode | None, ma
     return Training(learning_rate=learning_rate, epochs=min(_MAX_EPOCHS, needed_epochs), batch_size=32)
 
 
+def _describe_classes(classes: Sequence[str]) -> str:
+    text = format_examples(classes, limit=20)
+    if len(classes) == 2:
+        text += " (positive)"
+    return text
+
+
 def _describe_model(choices: ImageChoices) -> str:
     architecture = choices.architecture or DEFAULT_ARCHITECTURE
     if choices.weights:
@@ -393,17 +413,15 @@ def _render_options(choices: ImageChoices, images: _Images, bit_depth: int, targ
     return text
 
 
-def _render_model(
-    choices: ImageChoices, batch_norm: BatchNormMode | None, code_dir: Path | None, *, computes_layer: bool
-) -> str:
+def _render_model(choices: ImageChoices, batch_norm: BatchNormMode | None, code_dir: Path | None) -> str:
     text = pair("architecture", choices.architecture or DEFAULT_ARCHITECTURE, "one of torchvision's classifiers")
     if choices.freeze and batch_norm == "frozen":
         text += pair("augment", [], "any of: crop, flip, vertical-flip, rotate, color")
     else:
         text += pair("augment", ["crop"], "also: flip, vertical-flip, rotate, color")
     text += pair("freeze", choices.freeze, "change only the last layer")
-    if computes_layer:
-        text += pair("last_layer", "lda", "computed from the sites' summed statistics")
+    if choices.compute_last_layer:
+        text += pair("last_layer", "lda", "computed from sums, which disclose more")
     if batch_norm:
         text += pair("batch_norm", batch_norm, 'the running statistics: "frozen" or "adaptive"')
     if choices.weights is None:

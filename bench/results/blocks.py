@@ -16,8 +16,9 @@ ATTACKS = {
 }
 IMAGE_SITES = {
     "federated": "uneven classes",
-    "classes": "one class at each site",
-    "pooled": "pooled, ordinary training",
+    "federated-lda": "uneven classes, `--compute-last-layer`",
+    "classes-lda": "one class at each site, `--compute-last-layer`",
+    "pooled": "pooled",
 }
 VALIDATED_TABLES = {"lung": "Cox", "rotterdam": "Cox", "gbsg": "Cox", "flchain": "logistic", "heart": "logistic"}
 ROBUST_STRATEGIES = ("median", "trimmed-mean", "krum", "norm-clipping")
@@ -334,7 +335,7 @@ BLOCKS: Mapping[str, str] = {
                     f"{{{name}[{layers}-{sites} min]:.1f}} to {{{name}[{layers}-{sites} max]:.1f}}",
                 )
                 for sites in IMAGE_SITES
-                if layers == "frozen" or sites != "classes"
+                if layers == "frozen" or sites in ("federated-lda", "pooled")
             ),
         )
         for name, layers, heading in (

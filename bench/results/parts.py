@@ -177,10 +177,12 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "validation": Benchmark("python -m bench.validation", _by_case, opt_in=True),
     "tree_study": Benchmark("python -m bench.trees --tables credit", _by_case_and_release, opt_in=True),
     "label_skew": Benchmark(
-        "python -m bench.label_skew frozen-federated frozen-classes frozen-pooled", _mean_and_range, opt_in=True
+        "python -m bench.label_skew frozen-federated frozen-federated-lda frozen-classes-lda frozen-pooled",
+        _mean_and_range,
+        opt_in=True,
     ),
     "label_skew_tuned": Benchmark(
-        "python -m bench.label_skew tuned-federated tuned-pooled --rounds 10", _mean_and_range, opt_in=True
+        "python -m bench.label_skew tuned-federated-lda tuned-pooled --rounds 10", _mean_and_range, opt_in=True
     ),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),

@@ -1,4 +1,4 @@
-"""A floor for the generated study of images, with one class at each site."""
+"""A floor for a computed last layer, with one class at each site."""
 
 import csv
 from pathlib import Path
@@ -24,7 +24,8 @@ def test_frozen_backbone_reaches_its_floor(tmp_path, monkeypatch):
     monkeypatch.setattr(workers, "count_workers", lambda *_, **__: 0)
     sites = [Data("images", write_digits(tmp_path / digit, {digit: range(0, 170, 2)})) for digit in DIGITS]
     test = write_digits(tmp_path / "test", dict.fromkeys(DIGITS, range(1, 170, 2)))
-    choices = ImageChoices(weights=write_weights(Path("weights.safetensors"), "resnet18"), size=32, freeze=True)
+    weights = write_weights(Path("weights.safetensors"), "resnet18")
+    choices = ImageChoices(weights=weights, size=32, freeze=True, compute_last_layer=True)
     Path("s.toml").write_text(draft_from_images("s", sites, choices, tmp_path, Target("images", len(sites))).text)
     study = load_study(Path("s.toml"))
 

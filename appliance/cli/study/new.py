@@ -92,7 +92,7 @@ _SECTIONS = [
     ),
     Section(
         title="An image classifier (a dataset of images)",
-        names=["--architecture", "--size", "--freeze", "--labels", "--column", "--value"],
+        names=["--architecture", "--size", "--freeze", "--compute-last-layer", "--labels", "--column", "--value"],
         text="The classes are the subdirectories of this site's directory, and of the other directories that "
         "init got. With a table of labels, they are the values in the column that --label names. The "
         "options --class, --group and --weights also apply to images.",
@@ -299,6 +299,12 @@ _SECTIONS = [
     "safetensors file in studies.code.",
 )
 @click.option("--freeze", is_flag=True, help="Change only the last layer.")
+@click.option(
+    "--compute-last-layer",
+    is_flag=True,
+    help="With --weights: compute the last layer from sums. This suits sites that lack classes, but a member can "
+    "test far better whether an image took part.",
+)
 @click.option(
     "--size",
     type=int,

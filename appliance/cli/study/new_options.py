@@ -18,7 +18,7 @@ from appliance.protocol.settings import IMAGE_TASK
 _MIN_EPSILON = 0.05
 _MAX_EPSILON = 100
 _TABLE_OPTIONS = ("is_regression", "hash_categories")
-_NETWORK_OPTIONS = ("architecture", "weights", "freeze")
+_NETWORK_OPTIONS = ("architecture", "weights", "freeze", "compute_last_layer")
 _IMAGE_OPTIONS = (*_NETWORK_OPTIONS, "size", "group")
 ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
@@ -302,9 +302,9 @@ def _validate_options_without_images(options: NewOptions) -> None:
     if is_given("classes") and not takes_classes:
         raise click.UsageError("--class needs --label, images, or --template pytorch")
 
-    if options.task == IMAGE_TASK or _is_any_given(("architecture", "freeze", "size")):
+    if options.task == IMAGE_TASK or _is_any_given(("architecture", "freeze", "compute_last_layer", "size")):
         raise click.UsageError(
-            f"--task {IMAGE_TASK}, --architecture, --freeze and --size are for a new study of "
+            f"--task {IMAGE_TASK}, --architecture, --freeze, --compute-last-layer and --size are for a new study of "
             "images: give --data images:DIR, or the --config of a node that has images"
         )
 
@@ -339,6 +339,8 @@ def _validate_task_options(options: NewOptions, *, has_images: bool) -> None:
     if is_given("classes") and options.is_regression:
         raise click.UsageError("regression has no classes; remove --class or --regression")
     if has_images and is_given("template") and _is_any_given(_NETWORK_OPTIONS):
-        raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
+        raise click.UsageError(
+            "a template's code defines its network; remove --architecture, --weights, --freeze and --compute-last-layer"
+        )
     if options.source and options.own_data:
         raise click.UsageError("--from keeps the study's dataset; remove --data")

@@ -191,6 +191,13 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
             text += f" {_describe_model_guarantee(details, epsilon)}"
         return f"{text} A person with several rows is protected less."
 
+    if study.computes_last_layer and sends_update(study, site):
+        return (
+            "A member that has an image can test whether it took part. At three sites, a test recognized about one "
+            "image in three from these sums, and one in twenty from training. Both are lower bounds. Approve only if "
+            "your agreements forbid that."
+        )
+
     if not study.kind.has_model:
         learned = "a person's values from a small group, or by subtracting two studies"
     elif sends_update(study, site):

@@ -24,6 +24,8 @@ def unusual_settings(study: Study, inputs: Inputs) -> Iterator[str]:
         yield "It uses the column that identifies persons as data."
     if inputs.has_site_estimates:
         yield "All members see this site's own sums and estimates, under its name (site_estimates)."
+    if study.computes_last_layer:
+        yield "Its last layer is computed from sums, which reveal more than training (last_layer)."
 
     yield from _weak_aggregation(study)
     yield from weak_differential_privacy(study.privacy)

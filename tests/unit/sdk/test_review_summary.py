@@ -129,6 +129,13 @@ def test_computed_last_layer_is_among_what_is_sent():
     assert "covariance" not in summary(IMAGES)["you send"]
 
 
+def test_computed_last_layer_is_unusual_and_its_risk_has_the_figure():
+    study = changed(IMAGES, "task.options", IMAGES.task.options | {"last_layer": "lda"})
+    assert "last_layer" in summary(study)["unusual"]
+    assert "one image in three" in summary(study)["main risk"]
+    assert "one image in three" not in summary(IMAGES)["main risk"]
+
+
 def test_condition_of_one_table_is_among_the_rows():
     assert "97" in summary(analysis(REGRESSION | {"where": {"age": {"from": 97}}}))["rows"]
 

@@ -7,11 +7,13 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from appliance.aggregation.lda import discriminant
 from appliance.aggregation.lda.queries import Query, read_query
 from appliance.aggregation.serialization import network_arrays, read_metadata, with_metadata
+from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
@@ -56,6 +58,7 @@ def mixed_sites():
 
 def draft(sites, target=Target("images"), **choices):  # noqa: B008 - frozen
     choices = {"architecture": SMALL_ARCHITECTURE, "size": 32, "weights": WEIGHTS, "freeze": True, **choices}
+    choices.setdefault("compute_last_layer", True)
     text = draft_from_images("s", sites, ImageChoices(classes=CLASSES, **choices), Path(), target).text
     Path("s.toml").write_text(text)
     return load_study(Path("s.toml"))
@@ -180,29 +183,43 @@ def test_draft_computes_the_layer_only_where_it_can():
     assert draft(sites, freeze=False).computes_last_layer
     assert required_features(draft(sites))["task.options.last_layer"] == 6
 
-    trained = [
-        draft(sites, weights=None, freeze=False),
-        draft(sites, Target("images", protocol=5)),
-        draft(sites, Target("images", members=2)),
-        draft(sites, architecture="squeezenet1_1"),
-        draft([replace(sites[0], epsilon=3.0)]),
-        draft([site("few", dict.fromkeys("012", range(9)))]),
-    ]
-    assert [(study.computes_last_layer, study.rounds.last) for study in trained] == [(False, 30)] * len(trained)
+    for arguments in (
+        {"sites": sites, "weights": None, "freeze": False},
+        {"sites": sites, "target": Target("images", protocol=5)},
+        {"sites": sites, "target": Target("images", members=2)},
+        {"sites": sites, "architecture": "squeezenet1_1"},
+        {"sites": [replace(sites[0], epsilon=3.0)]},
+    ):
+        with pytest.raises(OperatorError, match="--compute-last-layer"):
+            draft(**arguments)
 
 
-def test_draft_names_a_rare_class_and_trains_if_only_one_other_remains():
-    def draft_text(counts):
+def test_draft_trains_unless_asked_and_names_the_option_if_a_site_lacks_a_class():
+    def new(*options):
+        arguments = ["study", "new", "s", "--weights", str(WEIGHTS), "--architecture", SMALL_ARCHITECTURE, "--freeze"]
+        result = CliRunner().invoke(main, [*arguments, "--data", "images:whole", "--force", *options])
+        assert result.exit_code == 0, result.output
+        study = load_study(Path("s.toml"))
+        return study.computes_last_layer, study.rounds.last, "--compute-last-layer" in result.stdout
+
+    site("whole", dict.fromkeys("012", range(20)))
+    site("part", dict.fromkeys("01", range(20, 40)))
+
+    assert new() == (False, 30, False)
+    assert new("--data", "images:part") == (False, 30, True)
+    assert new(*(f"--class={name}" for name in CLASSES)) == (False, 30, True)
+    assert new("--data", "images:part", "--compute-last-layer") == (True, 3, False)
+
+
+def test_draft_names_a_rare_class_and_advises_training_if_too_few_images_remain():
+    def warnings(counts):
         data = site("_".join(counts), {name: range(count) for name, count in counts.items()})
-        choices = ImageChoices(architecture=SMALL_ARCHITECTURE, weights=WEIGHTS, freeze=True)
+        choices = ImageChoices(architecture=SMALL_ARCHITECTURE, weights=WEIGHTS, freeze=True, compute_last_layer=True)
         result = draft_from_images("s", [replace(data, held_out=None)], choices, Path(), Target("images"))
-        return result.text, " ".join(result.warnings)
+        return " ".join(result.warnings)
 
-    text, warnings = draft_text({"0": 40, "1": 40, "7": 5})
-    assert "last_layer" in text
-    assert "7" in warnings
-    text, _ = draft_text({"0": 60, "1": 9})
-    assert "last_layer" not in text
+    assert "7" in warnings({"0": 40, "1": 40, "7": 5})
+    assert "remove --compute-last-layer" in warnings({"0": 60, "1": 9})
 
 
 def test_trusted_sites_also_sum_the_sites_that_were_counted():
