@@ -34,6 +34,8 @@ class InvariantChecker:
         self._entries: dict[tuple[Index, Term], tuple[Term, Entry]] = {}
         self._durable: dict[NodeName, HardState] = {}
         self._rolled_back: dict[NodeName, Index] = {}
+        self._saved_disks: dict[NodeName, Disk] = {}
+        self._lost_disks: dict[NodeName, Disk] = {}
 
     @property
     def memberships(self) -> Sequence[Membership]:
@@ -91,6 +93,7 @@ class InvariantChecker:
         begin = disk.start.index
         require(begin <= covered, f"{node}: the log begins after entry {begin}, and no snapshot covers that")
         self._durable[node] = state
+        self._saved_disks[node] = disk
 
     def on_sent(self, node: NodeName, to: NodeName, message: RaftMessage) -> None:
         """Check an outgoing message: one vote per term, and no signature for a term before the latest vote."""
@@ -129,6 +132,9 @@ class InvariantChecker:
         self._committed_by.append(by)
         self._require_quorum(entry, by)
         self._require_safe(entry)
+        for name in self.abstaining:
+            if self._lost_in_restore(name, entry):
+                self._rolled_back[name] = entry.index
         if entry.kind == "members":
             self.membership = decode_membership(entry)
         self.committed.append(entry)
@@ -161,13 +167,23 @@ class InvariantChecker:
     def on_rollback(self, node: NodeName) -> None:
         """Discard a node's recorded votes and state, because its disk was replaced."""
         self._rolled_back[node] = len(self.committed)
+        if node in self._saved_disks:
+            self._lost_disks[node] = self._saved_disks.pop(node)
         self._durable.pop(node, None)
         self._last_vote_term.pop(node, None)
         self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[1] != node}
 
     def _is_on_quorum(self, entry: Entry, membership: Membership) -> bool:
-        holders = [name for name in membership.voters if self.disks[name].contains(entry)]
+        holders = [n for n in membership.voters if self.disks[n].contains(entry) or self._lost_in_restore(n, entry)]
         return _is_quorum(len(holders), membership)
+
+    def _lost_in_restore(self, node: NodeName, entry: Entry) -> bool:
+        """Return whether a node abstains, and had an entry on the disk that its restore replaced.
+
+        The leader may complete a QC with a vote from before the restore. That is as safe as a restore just after the
+        commit, since the node helps to elect nobody who lacks the entry, which ``_require_safe`` checks.
+        """
+        return node in self.abstaining and node in self._lost_disks and self._lost_disks[node].contains(entry)
 
     def _require_quorum(self, entry: Entry, membership: Membership) -> None:
         enough = self._is_on_quorum(entry, membership)
