@@ -7,7 +7,16 @@ from appliance.cluster.raft.hard_state import HardState, VoterHistory
 from appliance.cluster.raft.hash_chain import GENESIS, is_unchained
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import Membership, decode_membership
-from appliance.cluster.raft.messages import Hash, Index, LogPoint, QuorumCertificate, Signature, Vote
+from appliance.cluster.raft.messages import (
+    COMMIT,
+    NULL_ENTRY_ID,
+    Hash,
+    Index,
+    LogPoint,
+    QuorumCertificate,
+    Signature,
+    Vote,
+)
 from appliance.cluster.raft.quorum_certificates import SigningKeys, Voters, encode_vote
 from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.ids import NodeName
@@ -50,7 +59,10 @@ class CertifiedState:
         abstains: this node may have forgotten votes that it signed, because it was restored from a backup.
     """
 
-    def __init__(self, log: Log, keys: SigningKeys, state: HardState, alternatives: Iterable[Membership]) -> None:
+    def __init__(
+        self, node: NodeName, log: Log, keys: SigningKeys, state: HardState, alternatives: Iterable[Membership]
+    ) -> None:
+        self._node = node
         self._log = log
         self._keys = keys
         self.abstains = False
@@ -149,7 +161,26 @@ class CertifiedState:
         voters = self.voters.find(vote.voters_key) or self.voters.latest
         if not self.can_sign(node, voters):
             return None
+
+        if self.abstains and vote.kind == COMMIT:
+            self.amnesia_detector.record_prepared(node, vote.point.entry_id)  # see ``remembers_being_sole_voter``
         return self._keys.sign(encode_vote(vote), voters.consensus_key(node))
+
+    @property
+    def remembers_being_sole_voter(self) -> bool:
+        """Whether this node is the only voter, and remembers signing the commit of the change that made it so.
+
+        A restored node learns the voter changes one at a time, so a set that it has only learned may be a past one,
+        even if its log has committed that set. While it abstains, its own high-water mark rises only when it signs.
+        The mark is durable, so a restart does not make a learned set count.
+        """
+        _, signed_index = self.amnesia_detector.high_water_marks.get(self._node, NULL_ENTRY_ID)
+        if signed_index < self.voters.latest_index:
+            return False
+
+        # The log may be ahead of the voter history, and hold a later change.
+        logged = self._log.membership_at(max(signed_index, self._log.commit))
+        return logged.voters.keys() == self.voters.latest.voters.keys() == {self._node}
 
     def verify_and_record(self, qc: QuorumCertificate) -> QuorumCertificate | None:
         """Verify and record a QC for a point in the log. Return it with its valid signatures, or None if too few."""
@@ -162,7 +193,8 @@ class CertifiedState:
     def record(self, verified: QuorumCertificate) -> None:
         """Record a verified QC, and advance the prepared point if the QC's is later."""
         point = verified.vote.point
-        self.amnesia_detector.record_qc(verified)
+        restored = self._node if self.abstains else None  # it may have forgotten its signature
+        self.amnesia_detector.record_qc(verified, except_for=restored)
         self.equivocation_detector.record(verified)
         if point.entry_id > self.prepared_point.entry_id:
             self.prepared_qc = verified

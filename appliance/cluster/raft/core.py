@@ -91,7 +91,7 @@ class Raft:
         self._is_well_formed = is_well_formed
         self._validate = validate
 
-        self._certified = CertifiedState(self._log, keys, hard_state, alternatives)
+        self._certified = CertifiedState(node, self._log, keys, hard_state, alternatives)
         self._voters = self._certified.voters
         self._fetched_snapshots = FetchedSnapshots(node, self._voters, random)
         self.mismatched_leader: NodeName | None = None

@@ -130,10 +130,11 @@ class AmnesiaDetector:
         self._incarnations: dict[NodeName, bytes] = {}
         self._suspects: dict[NodeName, _Rollback] = {}
 
-    def record_qc(self, qc: QuorumCertificate) -> None:
+    def record_qc(self, qc: QuorumCertificate, except_for: NodeName | None = None) -> None:
         """Record the signers of a commit QC."""
         if qc.vote.kind == COMMIT:
-            self._raise_marks(qc.signatures, qc.vote.point.entry_id)
+            signers = [node for node in qc.signatures if node != except_for]
+            self._raise_marks(signers, qc.vote.point.entry_id)
 
     def _raise_marks(self, nodes: Iterable[NodeName], prepared: EntryId) -> None:
         """Raise the nodes' high-water marks to a prepared point. No mark is lowered."""

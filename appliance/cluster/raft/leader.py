@@ -418,6 +418,27 @@ class LeaderState:
             self._advance_transfer(self.pending_transfer, now)
         elif self.has_stale_election_qc:
             self._start_transfer(now, target=None, resign=False)
+        elif self._is_blocked_by_snapshot(now):
+            self.resign(now)
+
+    def _is_blocked_by_snapshot(self, now: Monotonic) -> bool:
+        """Return whether a quorum needs followers that can't install this leader's snapshot, because too few have it.
+
+        The other voters take that snapshot only after the next commit, which needs those followers. A voter with an
+        earlier commit index still has the entries that this leader has compacted, so it should lead instead.
+        """
+        snapshot = self._log.snapshot
+        if snapshot is None or self._log.term_at(self._log.commit) == self._term:
+            return False
+        if now < self.elected_at + self._settings.election_timeout_s:
+            return False  # not all followers have replied yet
+
+        voters = self._voters.latest
+        live = [self._followers[name] for name in self._live_followers(now) if name in voters.voters]
+        able_to_sign = [follower for follower in live if follower.next > self._log.compacted_index]
+        sources = [follower for follower in live if follower.certified_index >= snapshot.index]
+        lacks_quorum = len(able_to_sign) + 1 < voters.quorum
+        return lacks_quorum and len(sources) < voters.max_faulty
 
     def _overdue_qcs(self, follower: FollowerProgress) -> list[QuorumCertificate]:
         """Return the latest QC of each kind of which the follower should have confirmed an earlier or the same one.

@@ -90,6 +90,7 @@ class Voters:
     def __init__(self, history: VoterHistory, keys: VerifyingKeys, alternatives: Iterable[Membership] = ()) -> None:
         self._keys = keys
         self._alternatives = tuple(alternatives)
+        self._configured = self._alternatives
         self.history = history
         self._last_two = self._all_voter_sets()[-2:]
 
@@ -178,12 +179,15 @@ class Voters:
         new = decode_membership(change.entry)
         if change.entry.index <= self.latest_index:
             return
-        if self.verify(change.commit_qc, new) is None:
+        skipped = self._find_skipped_set(change.commit_qc, new)
+        if skipped is None and self.verify(change.commit_qc, new) is None:
             return
 
         vote = change.commit_qc.vote
         if vote.kind != COMMIT or not _chains_to(change, vote.point):
             raise RemoteError("a membership change that does not match its certificate")
+        if skipped is not None:
+            self.reset_to(skipped)
         if self.latest.guarded and vote.voters_key != self.latest.key:
             return  # this node lacks a change in between, or the signers were no longer the voters
 
@@ -195,6 +199,21 @@ class Voters:
             known_keys = {membership.key for membership in self._last_two}
             if vote.voters_key not in known_keys:
                 self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
+
+    def _find_skipped_set(self, commit_qc: QuorumCertificate, new: Membership) -> Membership | None:
+        """Return the configured voter set that has committed the change to this node's first set; None if none has.
+
+        A new node may adopt the set with itself before it hears of its promotion. It still needs the set without
+        itself, which may have signed a candidate's prepared point.
+        """
+        if self.history.changes or new.key != self.latest.key:
+            return None
+
+        for voters in self._configured:
+            if voters.key == commit_qc.vote.voters_key and voters.can_transition_to(new):
+                verified = verify_qc(commit_qc, voters, voters.quorum_for(new), self._keys)
+                return None if verified is None else voters
+        return None
 
 
 class VoteCollector:

@@ -8,6 +8,55 @@ FAULT_DETECTION = "appliance/cluster/raft/fault_detection.py"
 
 LOG_ROLLBACK = (
     Mutation(
+        "restored node leads on a learned voter set",
+        CERTIFIED_STATE,
+        "if signed_index < self.voters.latest_index:",
+        "if self._log.commit < self.voters.latest_index:",
+        "it leads a second history from a past set in which it was the only voter",
+    ),
+    Mutation(
+        "restored node counts its forgotten signatures",
+        CERTIFIED_STATE,
+        "except_for=restored",
+        "except_for=None",
+        "the commit QC of a past voter set lets it lead alone",
+    ),
+    Mutation(
+        "restored node ignores later voters in its log",
+        CERTIFIED_STATE,
+        "return logged.voters.keys() == self.voters.latest",
+        "return self.voters.latest",
+        "a delayed voter change lets it lead alone",
+    ),
+    Mutation(
+        "restored node forgets its new signatures",
+        CERTIFIED_STATE,
+        "if self.abstains and vote.kind == COMMIT:",
+        "if False:",
+        "nobody leads after the other voter has removed itself",
+    ),
+    Mutation(
+        "restored voter keeps its prepared point to itself",
+        ROLES,
+        "        self._send_later_prepared_qc(sender, request)\n",
+        "",
+        "two voters never elect a leader after a restore",
+    ),
+    Mutation(
+        "leader waits for a snapshot that only it has",
+        LEADER,
+        "elif self._is_blocked_by_snapshot(now):",
+        "elif False:",
+        "it keeps its followers, and never commits",
+    ),
+    Mutation(
+        "change by configured voters accepted without signatures",
+        "appliance/cluster/raft/quorum_certificates.py",
+        "return None if verified is None else voters",
+        "return voters",
+        "one member makes a new node trust a smaller voter set",
+    ),
+    Mutation(
         "amnesiac vote counted as intact",
         ROLES,
         "amnesiac = not self._certified.amnesia_detector.is_intact(sender, reply.prepared_id)",

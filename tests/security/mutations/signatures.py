@@ -217,7 +217,7 @@ SIGNATURES = (
     Mutation(
         "voter change accepted without signatures",
         QUORUM_CERTIFICATES,
-        "if self.verify(change.commit_qc, new) is None:",
+        "if skipped is None and self.verify(change.commit_qc, new) is None:",
         "if False:",
         "a Byzantine node declares itself the only voter",
     ),

@@ -31,6 +31,23 @@ def test_cluster_recovers_in_histories_with_rare_membership_changes(seed: int) -
     chaos.run(seed)
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(169, id="term of a past voter set"),
+        pytest.param(795, id="past voter set, 795"),
+        pytest.param(1101, id="past voter set, 1101"),
+        pytest.param(1783, id="past voter set, 1783"),
+        pytest.param(2209, id="restored voter has the later prepared point"),
+        pytest.param(267, id="commit with a vote from before the restore"),
+        pytest.param(1418, id="only the leader has the snapshot"),
+        pytest.param(3632, id="erased node skips its configured voters"),
+    ],
+)
+def test_cluster_recovers_in_histories_with_restored_or_erased_disks(seed: int) -> None:
+    chaos.run(seed)
+
+
 @pytest.mark.timeout(60 + SEEDS)
 @pytest.mark.parametrize(("size", "faulty"), [(4, 1), (5, 1), (7, 2), (8, 2), (10, 3)])
 def test_correct_nodes_stay_safe_and_live_with_byzantine_members(size: int, faulty: int) -> None:
