@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.aggregation.score_histograms import bin_probabilities
-from appliance.common.small_counts import MIN_BIN_SAMPLES
+from appliance.common.small_counts import MIN_BIN_SAMPLES, min_shared_rows
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS, ScoreStatistics
 
 Histogram = NDArray[np.int64]
@@ -50,9 +50,12 @@ def min_published_bin(samples: int) -> int:
     return max(MIN_BIN_SAMPLES, samples // (2 * MAX_CALIBRATION_BINS))
 
 
-def merge_small_bins(scores: ScoreStatistics) -> ScoreStatistics:
-    """Merge each bin below ``min_published_bin`` with a neighbour. Many equal scores leave such bins beside theirs."""
-    minimum = min_published_bin(sum(scores.bin_samples))
+def merge_small_bins(scores: ScoreStatistics, rows_per_person: int = 0) -> ScoreStatistics:
+    """Merge each bin with a neighbour if it is below ``min_published_bin``, or could describe too few persons.
+
+    Many equal scores leave small bins beside theirs. ``rows_per_person`` is that of ``DataHistory``.
+    """
+    minimum = max(min_published_bin(sum(scores.bin_samples)), min_shared_rows(rows_per_person))
     samples: list[int] = []
     events: list[int] = []
     predicted: list[float] = []

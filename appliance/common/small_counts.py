@@ -19,3 +19,8 @@ MIN_DESCRIBED_ROWS = 20
 """A description derives nothing from the rows of a smaller table."""
 MIN_BIN_SAMPLES = 20
 """No bin of a calibration plot has fewer samples."""
+
+
+def min_shared_rows(rows_per_person: int) -> int:
+    """Return the fewest rows that always belong to ``MIN_SHARED_SAMPLES`` persons. 0 stands for one row of each."""
+    return (MIN_SHARED_SAMPLES - 1) * max(1, rows_per_person) + 1

@@ -28,6 +28,8 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
             validation split. Empty in other studies.
         total_rows: with ``Study.shares_total_rows``, the site's labelled rows in the cohort; 0 if it shares no metrics.
         differs_from_initial: whether rows were added, edited or removed since the site trained the initial model.
+        rows_per_person: a power of two that no person's rows in the shared metrics exceed. It is 0 unless the minimum
+            counts of a binary classifier's result need it.
     """
 
     revision: ChangeCount = 0
@@ -38,6 +40,7 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     rows: EvaluatedRows = ""
     total_rows: SampleCount = 0
     differs_from_initial: bool = False
+    rows_per_person: SampleCount = 0
 
     def find_error(self, study: Study) -> str:
         """Return why a site must not report this state in a study; otherwise an empty string."""
@@ -63,6 +66,7 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
         needs_restart: whether the study's script or Flower app was started before the change.
         warnings: sentences on the rows that a change keeps from validating, and on code that may use old rows.
         rows_per_person: the most rows that one person has in the shared metrics; 0 if none is known to have several.
+        has_small_class: whether a class has too few persons for metrics by the site's name, whatever its rows.
     """
 
     state: DataState = DataState()
@@ -74,3 +78,4 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
     needs_restart: bool = False
     warnings: list[str] = []
     rows_per_person: SampleCount = 0
+    has_small_class: bool = False

@@ -24,6 +24,7 @@ from appliance.site.work_orders import origins_at
 from appliance.system.log_levels import errors_only
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
+from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.shared_samples import describe_validation
 from appliance.trainer.loading import task_loader
@@ -108,6 +109,7 @@ def _try_model(request: ReadinessRequest, directory: Path) -> DryRun:
         raise OperatorError(f"the study uses the task {request.start.task}, but this site has {metadata.task}")
 
     trainer = site.trainer
+    trainer.evaluation.set_row_limit(is_limited=request.start.limits_rows_per_person)
     report = trainer.dry_run(model)
     if trainer.account is not None and metadata.columns:
         empty = empty_column_report(study, metadata.columns, has_counts=metadata.has_column_counts is True)
@@ -134,7 +136,7 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     else:
         warnings = [note for note in trainer.task.notes if isinstance(note, WarningLine)]
         lines += report_rows("", warnings)
-    training_rows = len(trainer.task.training)
+    training_rows = count_samples(trainer.task.training)
     validation_rows = len(trainer.task.held_out)
     lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
     lines += report_rows("metrics", textwrap.wrap(_describe_row_limit(study, trainer), 66))
@@ -157,10 +159,10 @@ def _describe_row_limit(study: Study, trainer: Trainer) -> str:
     expected = round_down_count(rows) if study.privacy.hides_row_counts else rows
     if trainer.has_privacy_budget or shared in (0, expected):
         return ""
-    most = max(1, trainer.evaluation.rows_per_person)
+    most = max(1, trainer.evaluation.persons.most_rows)
     return (
-        f"the shared metrics use {shared} of {rows} validation rows, at most {most} of each person, so that no class "
-        "or bin of the calibration describes fewer than ten persons"
+        f"the shared metrics use {shared} of {rows} validation rows, at most {most} of each person, and may be "
+        "biased. A study that starts on protocol 7 uses all rows"
     )
 
 

@@ -122,6 +122,7 @@ class WorkOrder(Struct, frozen=True):
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
         protocol: the cluster's protocol version.
+        limits_rows_per_person: set if ``StudyState.limits_rows_per_person`` holds. A node of 0.7 never sets it.
     """
 
     kind: WorkKind
@@ -148,6 +149,7 @@ class WorkOrder(Struct, frozen=True):
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
     protocol: int = PROTOCOL_VERSION
+    limits_rows_per_person: bool | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):
@@ -287,6 +289,7 @@ class Assignment:
 
     Attributes:
         is_auxiliary: whether the work is for a second process of the trainer, because the first must keep its state.
+        is_with_trainer: whether the built-in trainer has taken the work, or a program that it has started.
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
@@ -301,6 +304,7 @@ class Assignment:
     def __init__(self, order: WorkOrder) -> None:
         self.order = order
         self.is_auxiliary = False
+        self.is_with_trainer = False
         self.fraction_done = 0.0
         self.problem = ""
         self.data_report: DataReport | None = None

@@ -142,7 +142,7 @@ def export(
         entry = replace(entry, metrics=None, margins={})
         _print_notes([_WITHHELD_NOTE])
     elif entry.metrics is not None and entry.metrics.scores is not UNSET:
-        scores = merge_small_bins(entry.metrics.scores)
+        scores = merge_small_bins(entry.metrics.scores, details.view.data.rows_per_person)
         entry = replace(entry, metrics=replace(entry.metrics, scores=scores))
 
     conversion = Export(

@@ -153,6 +153,7 @@ class SecAggJobs:
             samples=record.samples,
             statistics=record.counts,
             rows_per_person=record.rows_per_person or 0,
+            has_small_class=record.has_small_class is True,
         )
         encoder = InputEncoder(self._layout(plan), result, size=self._measured.get(record.update_id))
         self._measured = {record.update_id: encoder.size}

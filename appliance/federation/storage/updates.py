@@ -40,7 +40,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
         epsilon: the privacy budget that the study has spent at this site.
         weights: safetensors bytes or, in an analysis, a ``Contribution``.
         question: in an analysis, the question that the contribution answers.
-        rows_per_person: see ``DataReport``.
+        rows_per_person, has_small_class: see ``DataReport``.
     """
 
     update_id: UpdateId
@@ -53,6 +53,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
     weights: memoryview = EMPTY_VIEW
     question: Question | msgspec.UnsetType = msgspec.UNSET
     rows_per_person: SampleCount | msgspec.UnsetType = msgspec.UNSET
+    has_small_class: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):

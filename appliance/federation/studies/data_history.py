@@ -37,6 +37,8 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         restarted_at: the number of trained rounds at the latest restart of model selection.
         frequent_restarts: the number of consecutive restarts that were at most ``rounds.patience`` rounds apart.
         is_incomplete: whether the study began before protocol 4, when sites could not report.
+        evaluates_all_rows: whether a classifier's study began with protocol 7, so that no site limits a person's rows.
+        rows_per_person: the largest ``DataState.rows_per_person`` so far, which holds for every model's metrics.
     """
 
     sites: dict[NodeName, SiteData] = {}
@@ -45,6 +47,8 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     restarted_at: int = 0
     frequent_restarts: int = 0
     is_incomplete: bool = False
+    evaluates_all_rows: bool = False
+    rows_per_person: int = 0
 
     def state_of(self, site: NodeName) -> DataState:
         return self.sites.get(site, SiteData()).state
@@ -65,7 +69,8 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
         reports = self.count_reports(site, round_) + 1
         record = SiteData(state=state, rounds=rounds[-RETAINED_SITE_CHANGES:], reported_in=round_, reports=reports)
-        return replace(self, sites={**self.sites, site: record}, changed_at=changed_at)
+        rows_per_person = max(self.rows_per_person, state.rows_per_person)
+        return replace(self, sites={**self.sites, site: record}, changed_at=changed_at, rows_per_person=rows_per_person)
 
     def with_validation_change(self, version: Version) -> "DataHistory":
         if version in self.validation_changes:

@@ -301,6 +301,12 @@ class StudyState:
         if not approves and site in progress.analysis.sites:
             self.fail_analysis(f"{site} has withdrawn, and sums without it would reveal its numbers")
 
+    @property
+    def limits_rows_per_person(self) -> bool:
+        """Whether a site with an ``id`` evaluates only some of each person's rows, as it does before protocol 7."""
+        has_exact_classes = self.initial.classes > 0 and self.study.privacy.epsilon is None
+        return has_exact_classes and not self.initial.is_multi_label and not self.progress.data.evaluates_all_rows
+
     def record_data(self, site: NodeName, reported: DataState, round_: Round) -> None:
         """Record the state of a site's data in the open round. Changes no object that a copy of this state shares."""
         previous = self.progress.data.state_of(site)

@@ -56,4 +56,5 @@ def build_work_order(
         has_trained=may_have_trained(state, site),
         variant_of=UNSET if original is None else original.digest,
         protocol=studies.protocol,
+        limits_rows_per_person=state.limits_rows_per_person or UNSET,
     )

@@ -60,6 +60,8 @@ def with_data(
         selection_warning=warning,
         trained_sites=ancestor_sites(ancestry, lambda ancestor: ancestor.trained_sites),
         selecting_sites=ancestor_sites(ancestry, lambda ancestor: ancestor.selecting_sites),
+        rows_per_person=history.rows_per_person,
+        limits_rows_per_person=state.limits_rows_per_person,
     )
     data = replace(data, validation_set=_validation_set(state, data))
     return replace(view, data=data, notes=[*view.notes, *notes], shared_notes=shared_notes)

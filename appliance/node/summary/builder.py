@@ -62,7 +62,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
 
     suppression = Suppression()
     if outcome == "binary":
-        suppression = plan_suppression(reports, best.metrics, roles)
+        suppression = plan_suppression(reports, best.metrics, roles, state.progress.data.rows_per_person)
     for site in suppression.complements:
         reports[site] = without_class_metrics(reports[site])
 
@@ -135,8 +135,15 @@ def _pooled_performance(
 
     name = role if role in ("internal", "external") else _ALL_SITES
     metrics, margins = pooled_metrics(state, model, pooled)
-    sites = list(roles)
-    return build_performance(name, metrics, find_outcome(state.initial), role=role, sites=sites, margins=margins)
+    return build_performance(
+        name,
+        metrics,
+        find_outcome(state.initial),
+        role=role,
+        sites=list(roles),
+        margins=margins,
+        rows_per_person=state.progress.data.rows_per_person,
+    )
 
 
 def _role_groups(

@@ -40,10 +40,11 @@ def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppre
     return [
         *_role_notes(summary, state),
         *_rollback_notes(summary, state),
-        *_row_notes(summary, state.study),
+        *_row_notes(summary, state),
+        *_person_notes(state),
         *_threshold_notes(summary, state.study),
         *_metric_notes(summary, state),
-        *_suppression_notes(summary, suppression),
+        *_suppression_notes(summary, state, suppression),
         *_interval_notes(summary, state.study),
     ]
 
@@ -105,6 +106,27 @@ def _row_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
         )
 
 
+def _person_notes(state: StudyState) -> Iterator[Note]:
+    if state.progress.data.rows_per_person:
+        yield Note(
+            f"Persons have several rows, so calibration bins are merged until each has {MIN_SHARED_SAMPLES} persons.",
+            "method",
+        )
+
+    task = task_type(state.study.task)
+    split = task.split_settings() or {}
+    may_know_persons = task.has_feature_columns or task.source == "images" or not state.study.task.is_built_in
+    if not state.limits_rows_per_person or task.runs_program or not may_know_persons:
+        return
+
+    # No site says whether it has declared an identifier, but a generated study then splits by it.
+    yield Note(
+        "These figures may be biased: in a study that began before protocol 7, a site with a declared identifier "
+        "leaves out rows of persons who have several. On protocol 7, a new study evaluates all rows.",
+        "main" if _has_groups(split) else "detail",
+    )
+
+
 def _threshold_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
     if summary.threshold is not None:
         yield Note(f"A row is predicted as an event if its probability is at least {summary.threshold:g}.", "method")
@@ -162,17 +184,17 @@ def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
         yield Note('Calibration by site needs a study with privacy.site_calibration = "shared".', "method")
 
 
-def _suppression_notes(summary: ResultSummary, suppression: Suppression) -> Iterator[Note]:
+def _suppression_notes(summary: ResultSummary, state: StudyState, suppression: Suppression) -> Iterator[Note]:
     if not suppression.small:
         return
 
     withholds_group = any(group.is_withheld for group in summary.groups)
     scope: Scope = "main" if withholds_group else "detail"
     names = format_names(suppression.small)
-    yield Note(
-        f"A site's figures are withheld if a class has fewer than {MIN_SHARED_SAMPLES} rows there, as at {names}.",
-        scope,
-    )
+    condition = f"has fewer than {MIN_SHARED_SAMPLES} rows"
+    if state.progress.data.rows_per_person:
+        condition = f"may have fewer than {MIN_SHARED_SAMPLES} persons"
+    yield Note(f"A site's figures are withheld if a class {condition} there, as at {names}.", scope)
 
     others = sorted(suppression.complements)
     if others:

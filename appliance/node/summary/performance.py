@@ -57,8 +57,14 @@ def build_performance(
     role: Role,
     sites: Sequence[NodeName],
     margins: Margins | None = None,
+    rows_per_person: int = 0,
 ) -> Performance:
-    """Return the results of these sites. ``margins`` are those of the noise of differential privacy."""
+    """Return the results of these sites.
+
+    Args:
+        margins: those of the noise of differential privacy.
+        rows_per_person: that of ``DataHistory``, for the pooled metrics. A site makes its own bins large enough.
+    """
     estimates = _point_estimates(metrics, outcome, margins or {})
     has_classes = outcome in ("binary", "classes")
     if has_classes and metrics.samples:
@@ -71,7 +77,7 @@ def build_performance(
     if confusion is not None:
         estimates.update(_binary_estimates(metrics, confusion))
         if metrics.scores is not UNSET:
-            calibration = calibration_points(metrics.scores)
+            calibration = calibration_points(metrics.scores, rows_per_person)
 
     rows_text = f"{metrics.samples:,}"
     if margins:
@@ -158,8 +164,8 @@ def auroc_error(auroc: float, metrics: Metrics, confusion: Confusion) -> tuple[f
     return hanley_mcneil_error(auroc, confusion.events, confusion.non_events), HANLEY_MCNEIL
 
 
-def calibration_points(scores: ScoreStatistics) -> list[CalibrationPoint]:
-    scores = merge_small_bins(scores)
+def calibration_points(scores: ScoreStatistics, rows_per_person: int = 0) -> list[CalibrationPoint]:
+    scores = merge_small_bins(scores, rows_per_person)
     bins = zip(scores.bin_samples, scores.bin_events, scores.bin_predicted, strict=True)
     return [calibration_point(rows, events, predicted) for rows, events, predicted in bins]
 

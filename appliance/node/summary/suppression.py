@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from msgspec import UNSET
 
 from appliance.common.ids import NodeName
-from appliance.common.small_counts import MIN_SHARED_SAMPLES
+from appliance.common.small_counts import min_shared_rows
 from appliance.node.summary.confusion import find_confusion
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.summary import Role
@@ -38,17 +38,24 @@ class Suppression:
 
 
 def plan_suppression(
-    reports: Mapping[NodeName, Metrics], pooled: Metrics, roles: Mapping[NodeName, Role]
+    reports: Mapping[NodeName, Metrics], pooled: Metrics, roles: Mapping[NodeName, Role], rows_per_person: int = 0
 ) -> Suppression:
-    """Return what to withhold. ``roles`` has the sites that may have evaluated, also if they share no reports."""
-    shows_one_sites_counts = len(roles) == 1 and find_confusion(pooled) is not None
-    if shows_one_sites_counts and _is_small_without(pooled, others=()):
-        return Suppression(small=frozenset(roles), roles=frozenset(roles.values()), hides_total=True)
+    """Return what to withhold.
 
+    Args:
+        roles: the sites that may have evaluated, also if they share no reports.
+        rows_per_person: that of ``DataHistory``.
+    """
+    min_rows = min_shared_rows(rows_per_person)
     small = frozenset(site for site, metrics in reports.items() if metrics.sensitivity is UNSET)
     large = {site: metrics for site, metrics in reports.items() if site not in small}
+
+    shows_one_sites_counts = len(roles) == 1 and find_confusion(pooled) is not None
+    if shows_one_sites_counts and not large and _is_small_without(pooled, (), min_rows):
+        return Suppression(small=frozenset(roles), roles=frozenset(roles.values()), hides_total=True)
+
     affected_roles = {roles[site] for site in small}
-    if len(affected_roles) == 1 and not _is_small_without(pooled, large.values()):
+    if len(affected_roles) == 1 and not _is_small_without(pooled, large.values(), min_rows):
         return Suppression(small=small)  # the small sites hide each other
 
     complements = set()
@@ -68,7 +75,7 @@ def plan_suppression(
     )
 
 
-def _is_small_without(pooled: Metrics, others: Collection[Metrics]) -> bool:
+def _is_small_without(pooled: Metrics, others: Collection[Metrics], min_rows: int) -> bool:
     """Return whether the pooled rows less those of other sites have a small class, or may have one."""
     total = find_confusion(pooled)
     if total is None:
@@ -82,7 +89,7 @@ def _is_small_without(pooled: Metrics, others: Collection[Metrics]) -> bool:
             return True
         events -= confusion.events
         non_events -= confusion.non_events
-    return min(events, non_events) < MIN_SHARED_SAMPLES
+    return min(events, non_events) < min_rows
 
 
 def _count_events(metrics: Metrics) -> int:

@@ -16,11 +16,6 @@ from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import Options, Split
 
 _SEPARATE_FILE = ("Exception", "a site that has configured a separate validation set uses that set instead")
-_LIMITED_ROWS = (
-    "Repeated rows",
-    "without epsilon, a site that has declared its identifier may evaluate a random part of each person's rows, so "
-    "that no figure describes fewer than ten persons",
-)
 
 
 def table_cohort_facts(options: Options) -> Iterator[Fact]:
@@ -116,8 +111,6 @@ def table_split_facts(options: Options) -> Iterator[Fact]:
         sides = "stay on the same side" if split.copies == "together" else "are assigned independently"
         yield "Equal rows", sides
     yield _SEPARATE_FILE
-    if split.group and options.classes:
-        yield _LIMITED_ROWS
 
 
 def _describe_validation_rows(split: Split, held_out: float) -> str:
@@ -150,8 +143,6 @@ def image_split_facts(options: ImageOptions) -> Iterator[Fact]:
     else:
         yield "Groups", "none, so several images of one person can be on both sides"
     yield _SEPARATE_FILE
-    if options.group:
-        yield _LIMITED_ROWS
 
 
 def evaluation_facts(study: Study) -> Iterator[Fact]:

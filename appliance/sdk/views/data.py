@@ -46,6 +46,8 @@ class DataView(Struct, frozen=True, kw_only=True):
         trained_sites: the sites whose updates may be in the initial model or its ancestors; None if that is unknown,
             or if the study has no initial model.
         selecting_sites: the sites whose validation rows took part in selecting the initial model; None likewise.
+        rows_per_person: no person has more rows in the metrics; 0 unless the calibration bins depend on that.
+        limits_rows_per_person: whether a site with an ``id`` may evaluate only some of each person's rows.
     """
 
     sites: dict[NodeName, SiteDataView] = {}
@@ -57,6 +59,8 @@ class DataView(Struct, frozen=True, kw_only=True):
     selection_warning: str = ""
     trained_sites: list[NodeName] | None = None
     selecting_sites: list[NodeName] | None = None
+    rows_per_person: int = 0
+    limits_rows_per_person: bool = False
 
     def last_validation_change(self, version: Version) -> Version | None:
         """Return the first version that was evaluated on the same data as ``version``; None if that is unknown."""

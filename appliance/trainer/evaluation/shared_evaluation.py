@@ -9,12 +9,17 @@ from torch import nn
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.trainer.datasets.rearrangement import Indices, find_persons
 from appliance.trainer.evaluation.evaluator import Evaluator, HeartbeatCallback
-from appliance.trainer.evaluation.shared_samples import rows_per_person, select_shared
+from appliance.trainer.evaluation.shared_samples import SharedPersons, count_persons, select_shared
 from appliance.trainer.task import Task
 
 
 class SharedEvaluation:
-    """Evaluates on the validation samples that count for other sites (``indices``), or on the remaining ones."""
+    """Evaluates on the validation samples that count for other sites (``indices``), or on the remaining ones.
+
+    Attributes:
+        persons: describes the persons of these samples.
+        is_limited: whether the samples are only some of each person's rows; see ``row_limit``.
+    """
 
     def __init__(self, evaluator: Evaluator, task: Task, min_samples: int, *, share_subset: bool) -> None:
         """
@@ -28,16 +33,24 @@ class SharedEvaluation:
         self._min_samples = min_samples
         self._share_subset = share_subset
         self._has_persons = find_persons(task.held_out) is not None
-        self.indices = self._select(candidates=None)
+        self.is_limited = False
+        self._select(candidates=None)
 
-    @property
-    def rows_per_person(self) -> int:
-        """See ``DataReport``."""
-        return rows_per_person(self._task, self.indices.numpy())
+    def set_row_limit(self, *, is_limited: bool) -> None:
+        if is_limited != self.is_limited:
+            self.is_limited = is_limited
+            self._select(candidates=None)
 
-    def _select(self, candidates: Indices | None) -> torch.Tensor:
-        selected = select_shared(self._task, self._min_samples, rounds_count=self._share_subset, candidates=candidates)
-        return torch.from_numpy(selected)
+    def _select(self, candidates: Indices | None) -> None:
+        selected = select_shared(
+            self._task,
+            self._min_samples,
+            rounds_count=self._share_subset,
+            candidates=candidates,
+            is_limited=self.is_limited,
+        )
+        self.indices = torch.from_numpy(selected)
+        self.persons: SharedPersons = count_persons(self._task, selected)
 
     def shared(self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
         """Return the statistics for other sites. Raises the same errors as ``Evaluator.evaluate``."""
@@ -46,7 +59,7 @@ class SharedEvaluation:
         if is_subset_incomplete and not _is_stopped(stop):
             # Samples without a label must count neither for the rounding nor as persons.
             labelled = self._evaluator.find_labelled(network, heartbeat)
-            self.indices = self._select(labelled.numpy())
+            self._select(labelled.numpy())
             counts = self._evaluator.evaluate(network, stop, heartbeat, self.indices)
         if counts.cases < self._min_samples:
             return self._evaluator.empty

@@ -59,7 +59,18 @@ class LoadedData:
             warnings += [f"At this site, {text}." for text in history.warnings]
         if self._task_files is not None:
             warnings += self._task_files.check()
-        return replace(self._loaded_report, warnings=warnings)
+
+        evaluation = self._trainer.evaluation
+        persons = evaluation.persons
+        if evaluation.is_limited:
+            return replace(self._loaded_report, warnings=warnings, rows_per_person=persons.most_rows)
+        return replace(
+            self._loaded_report,
+            state=replace(self._loaded_report.state, rows_per_person=persons.shared_bound),
+            warnings=warnings,
+            rows_per_person=persons.most_rows,
+            has_small_class=persons.has_small_class,
+        )
 
     @functools.cached_property
     def _loaded_report(self) -> DataReport:
@@ -95,5 +106,4 @@ class LoadedData:
             removed=revision.removed,
             statistics=statistics,
             value_counts=trainer.value_counts(),
-            rows_per_person=trainer.evaluation.rows_per_person,
         )

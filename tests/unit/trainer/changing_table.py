@@ -57,6 +57,7 @@ class ChangingSite:
         self.limits = {"last": 30}
         self.origins = {}
         self.last_rounds = {}
+        self.order_fields = {}
         self.session = None
 
     @property
@@ -109,6 +110,7 @@ class ChangingSite:
             origins=self.origins,
             has_trained=self.start in self.last_rounds,
             last_rounds=dict(self.last_rounds),
+            **self.order_fields,
         )
         has_other_records = SampleHistory(self.directory, order.study).begin(order)
         if self.session is None or has_other_records or self.watch.has_changed():

@@ -6,11 +6,12 @@ import torch
 from msgspec import UNSET
 
 from appliance.aggregation.counts import Counts
+from appliance.aggregation.score_statistics import merge_small_bins
 from appliance.aggregation.site_reports import build_report
 from appliance.node.summary.performance import calibration_points
-from appliance.protocol.model_metadata import Norms
+from appliance.protocol.model_metadata import Norms, ScoreStatistics
 from appliance.trainer.datasets.rearrangement import rearrange
-from appliance.trainer.evaluation.shared_samples import rows_per_person, select_shared
+from appliance.trainer.evaluation.shared_samples import count_persons, select_shared
 from appliance.trainer.task import Samples, Task
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, Row, make_rows
 
@@ -66,17 +67,31 @@ def test_ordinary_repeats_keep_all_rows(tmp_path):
     site = ChangingSite(tmp_path, held_out=0.3, data={"id": "patient"}, privacy={"site_metrics": "shared"}, split=GROUP)
     assert shared_counts(site, make_rows(range(2400))).cases == site.validation.total()
     assert site.session.data.report.rows_per_person == 3
+    assert not site.session.data.report.state.rows_per_person, "nine persons fill no bin"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order_fields", [{"protocol": 6}, {"limits_rows_per_person": True}])
+def test_earlier_study_keeps_the_limit_and_reports_nothing_new(tmp_path, order_fields):
+    site = ChangingSite(tmp_path, held_out=0.3, data={"id": "patient"}, privacy={"site_metrics": "shared"}, split=GROUP)
+    site.order_fields = order_fields
+    assert 0 < shared_counts(site, visits(100, each=12)).cases < site.validation.total()
+    assert not site.session.data.report.state.rows_per_person
+
+    site.order_fields = {}
+    assert shared_counts(site, None).cases == site.validation.total()
+    assert site.session.data.report.state.rows_per_person == 16
 
 
 @pytest.mark.parametrize("rounds_count", [False, True])
-def test_class_with_ten_rows_has_ten_persons(rounds_count):
+def test_limited_class_with_ten_rows_has_ten_persons(rounds_count):
     rng = np.random.default_rng(0)
     for _ in range(200):
         count = rng.integers(1, 60)
         persons = np.repeat(np.arange(count), rng.integers(1, rng.choice([2, 4, 25]), count))
         labels = (rng.random(count) < rng.random())[persons].astype(np.int64)
 
-        selected = select_shared(validating(persons, labels), 10, rounds_count=rounds_count)
+        selected = select_shared(validating(persons, labels), 10, rounds_count=rounds_count, is_limited=True)
 
         assert not len(selected) or len(set(persons[selected])) >= 10
         for label in (0, 1):
@@ -84,12 +99,48 @@ def test_class_with_ten_rows_has_ten_persons(rounds_count):
             assert len(set(persons[rows])) >= min(len(rows), 10)
 
 
+def test_site_with_all_rows_names_class_metrics_only_of_ten_persons():
+    rng = np.random.default_rng(0)
+    for _ in range(100):
+        count = rng.integers(10, 60)
+        persons = np.repeat(np.arange(count), rng.integers(1, rng.choice([2, 4, 25]), count))
+        labels = (rng.random(count) < rng.random())[persons].astype(np.int64)
+        task = validating(persons, labels)
+        selected = select_shared(task, 10, rounds_count=False)
+        counts = Counts.of_classes(rng.normal(size=(len(labels), 2)), labels, 0, 1.0)
+
+        report = build_report(1, counts, Norms(), has_small_class=count_persons(task, selected).has_small_class)
+
+        assert len(selected) == len(persons)
+        fewest = min(len(set(persons[labels == label])) for label in (0, 1))
+        assert (report.metrics.auroc is not None) == (report.metrics.usual is not None) == (fewest >= 10)
+
+
+@pytest.mark.parametrize(
+    ("rows_per_person", "merged"), [(0, (40, 45, 40, 80)), (4, (40, 45, 40, 80)), (8, (125, 80)), (16, (205,))]
+)
+def test_merge_small_bins_merges_only_the_small_ones(rows_per_person, merged):
+    scores = ScoreStatistics(
+        auroc_error=0.0,
+        expected=0.0,
+        expected_squares=0.0,
+        expected_at_events=0.0,
+        bin_samples=(40, 40, 5, 40, 80),
+        bin_events=(4, 8, 1, 20, 70),
+        bin_predicted=(0.1, 0.2, 0.3, 0.5, 0.9),
+    )
+    result = merge_small_bins(scores, rows_per_person)
+    assert result.bin_samples == merged
+    assert sum(result.bin_events) == 103
+    assert np.dot(result.bin_samples, result.bin_predicted) == pytest.approx(105.5)
+
+
 def test_bins_of_a_sites_calibration_have_ten_persons_of_each_class():
     persons = np.repeat(np.arange(120), 12)
     labels = persons % 2
     odds = persons / 30 - 2
     counts = Counts.of_classes(np.stack([0 * odds, odds], axis=1), labels, 0, 1.0)
-    most = rows_per_person(validating(persons, labels), np.arange(len(persons)))
+    most = count_persons(validating(persons, labels), np.arange(len(persons))).most_rows
 
     scores = build_report(1, counts, Norms(), with_calibration=True, rows_per_person=most).metrics.scores
 
@@ -99,13 +150,18 @@ def test_bins_of_a_sites_calibration_have_ten_persons_of_each_class():
 
 
 @pytest.mark.parametrize("rounds_count", [False, True])
-def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count):
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count, is_limited):
     rng = np.random.default_rng(0)
     for _ in range(60):
         persons = []
+        bound = 0
         for site, count in enumerate(rng.integers(5, rng.choice([30, 400]), 3)):
             own = np.repeat(np.arange(count), rng.integers(1, rng.choice([3, 25]), count))
-            selected = select_shared(validating(own, own % 2), 10, rounds_count=rounds_count)
+            task = validating(own, own % 2)
+            selected = select_shared(task, 10, rounds_count=rounds_count, is_limited=is_limited)
+            if not is_limited:
+                bound = max(bound, count_persons(task, selected).shared_bound)
             persons += (own[selected] + 1000 * site).tolist()
         if not persons:
             continue
@@ -118,7 +174,7 @@ def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count)
             Counts.of_classes(np.stack([0 * odds, odds], axis=1), persons % 2, 0, 1.0).metrics(by_class=True).scores
         )
 
-        edges = np.cumsum([point.rows for point in calibration_points(scores)])
+        edges = np.cumsum([point.rows for point in calibration_points(scores, bound)])
         for of_bin in np.split(persons[np.argsort(odds, kind="stable")], edges[:-1]):
             assert len(set(of_bin)) >= 10
 
