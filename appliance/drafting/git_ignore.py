@@ -77,7 +77,7 @@ class IgnoreRules:
         if parent.excludes(path, is_directory=True):
             return _Directory(tracked=parent.tracked, is_ignored=True)
 
-        files = []
+        files: list[Path] = []
         patterns = list(parent.patterns)
         tracked = parent.tracked
         if repository := read_repository(path):  # a nested repository has only its own rules

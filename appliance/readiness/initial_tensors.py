@@ -65,7 +65,7 @@ def _format_names(names: Iterable[str]) -> str:
     for name in names:
         groups.setdefault(_INDEX.sub("*", name), []).append(name)
 
-    shown = []
+    shown: list[str] = []
     num_hidden = 0
     for pattern, members in groups.items():
         if len(shown) == _MAX_SHOWN_NAMES:
