@@ -389,6 +389,12 @@ class Ballot:
         may_catch_up = self._is_legacy_term and request.term_qc is not None
         if may_catch_up and self._log.last_term < request.term <= self.term:
             return True
+
+        # After two voter changes, the QC of the candidate's term can't be verified. Its prepared point, which
+        # ``_is_up_to_date`` has verified, also proves that a quorum has entered that term.
+        follows_prepared_term = request.term == request.prepared_point.term + 1
+        if follows_prepared_term and request.term > self.term:
+            return True
         return self._is_next_term(request.term)
 
     def _is_next_term(self, term: Term) -> bool:

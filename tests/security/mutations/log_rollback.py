@@ -43,6 +43,13 @@ LOG_ROLLBACK = (
         "two voters never elect a leader after a restore",
     ),
     Mutation(
+        "prepared point proves no term",
+        ELECTION,
+        "if follows_prepared_term and request.term > self.term:",
+        "if False:",
+        "a restored voter that has missed a term and two voter changes never votes",
+    ),
+    Mutation(
         "leader waits for a snapshot that only it has",
         LEADER,
         "elif self._is_blocked_by_snapshot(now):",

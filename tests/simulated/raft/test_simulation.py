@@ -42,6 +42,7 @@ def test_cluster_recovers_in_histories_with_rare_membership_changes(seed: int) -
         pytest.param(267, id="commit with a vote from before the restore"),
         pytest.param(1418, id="only the leader has the snapshot"),
         pytest.param(3632, id="erased node skips its configured voters"),
+        pytest.param(5133, id="restored voter can't verify the term"),
     ],
 )
 def test_cluster_recovers_in_histories_with_restored_or_erased_disks(seed: int) -> None:

@@ -146,6 +146,24 @@ def test_two_voters_elect_a_leader_if_the_restored_one_has_the_later_prepared_po
     assert cluster.data("b") == [b"prepared on a"]
 
 
+def test_restored_voter_votes_if_the_voters_that_certified_the_term_no_longer_count():
+    cluster = cluster_with_leader(4)
+    backup = copy.copy(cluster.disks["a"])
+    cluster.nodes["a"].transfer_leadership(cluster.now, "b")
+    cluster.advance(4 * HEARTBEAT)
+    b = cluster.nodes["b"]
+    for name in "cd":
+        b.remove_member(name, cluster.now)
+        cluster.advance(2 * HEARTBEAT)
+
+    a = restore(cluster, "a", backup)
+    for change in b.voter_history.changes:
+        a.step("b", change, cluster.now)
+    cluster.advance(10 * TIMEOUT)
+    assert cluster.leaders() == {"b"}
+    assert a.log.commit == b.log.commit
+
+
 def test_erased_node_votes_if_it_learns_of_the_new_voters_before_its_own_promotion():
     """The candidate's term is certified by both voters, and its prepared point by the candidate alone."""
     cluster = cluster_with_leader(1)
