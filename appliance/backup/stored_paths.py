@@ -7,6 +7,7 @@ from pathlib import Path
 
 from appliance.backup import node_records
 from appliance.node.handlers.overlap_reports import merge_overlaps
+from appliance.node.handlers.reported_epsilons import merge_reported_epsilons
 from appliance.node.proposals.store import merge_proposed_weights, proposal_version
 from appliance.trainer.evaluation.sample_records import sample_record_version
 from appliance.trainer.process.analysis_session import rows_record_version
@@ -87,6 +88,7 @@ STORED_PATHS = (
     StoredPath("state/proposals/uploads/*", "a proposal's model or bundle", Replace()),
     StoredPath("state/proposals/restored", "marks the proposals as restored", Replace()),
     StoredPath("state/overlaps", "whether validation rows trained a model", Merge(merge_overlaps)),
+    StoredPath("state/epsilons", "the epsilons that a study's code has reported", Merge(merge_reported_epsilons)),
     StoredPath("state/data-reports", "the trainer's reports on the data", Replace()),
     StoredPath("state/column-sums", "this site's column statistics", Replace()),
     StoredPath("state/value-counts", "comparisons of this site's values", Replace()),

@@ -27,6 +27,10 @@ class PrivacyError(OperatorError):
     """A site may release nothing more about its rows: their privacy budget is spent, or the study has no budget."""
 
 
+class UnaccountedError(PrivacyError):
+    """A study's code reports an epsilon that a budget can't accept. Nothing is spent, so others see a failed task."""
+
+
 class StateError(OperatorError, OSError):
     """The state directory is unreadable, unwritable or corrupt. The message names the file."""
 

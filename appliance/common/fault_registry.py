@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Self
 
-from appliance.common.errors import ApplianceError, DiskFullError, StateError, TrainerDiskFullError
+from appliance.common.errors import ApplianceError, DiskFullError, StateError, TrainerDiskFullError, UnaccountedError
 from appliance.common.problems import Problem, faults
 
 log = logging.getLogger(__name__)
@@ -39,6 +39,8 @@ class Fault:
             problem = faults.TRAINING_DISK_FULL  # the trainer's log does not show the node's disk
         elif area == "training" and str(error) == faults.TABLE_TOO_LARGE:
             problem = faults.TRAINING_MEMORY
+        elif isinstance(error, UnaccountedError):
+            problem = faults.TRAINING_UNACCOUNTED
 
         if isinstance(error, ApplianceError):
             reason = str(error)

@@ -79,6 +79,15 @@ def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_dire
     return Budget(epsilon=limits[strictest], set_by=strictest, names=tuple(names))
 
 
+def find_limited_datasets(datasets: Mapping[DataName, Data]) -> frozenset[DataName]:
+    """Return the datasets that have a budget, or share one."""
+    limited = set()
+    for name, data in datasets.items():
+        if data.epsilon is not None or find_budget(name, datasets, lists_directories=False):
+            limited.add(name)
+    return frozenset(limited)
+
+
 def describe_exemption(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:
     """Return the warning for a study that only another dataset's budget excludes; empty for any other study.
 
@@ -130,7 +139,7 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lis
     exceeds_limit = privacy.epsilon > limit or privacy.delta > LIMIT_DELTA
     if task_type(study.task).runs_program and exceeds_limit:
         return (
-            f"the study {study.name} lets a script spend epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, but "
+            f"the study {study.name} lets a script report epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, but "
             f"this site allows {limit:g} at {LIMIT_DELTA:g} ({key}): lower privacy.epsilon or privacy.delta"
         )
     return ""

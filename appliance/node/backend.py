@@ -15,6 +15,7 @@ from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
 from appliance.config.reload import merge_reloadable
+from appliance.consent.privacy_limit import find_limited_datasets
 from appliance.evidence.export import ExportRequest, export_evidence, report_membership
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import ModelStore
@@ -450,6 +451,7 @@ class Backend:
 
         self._config = result.config
         self._services.participant_jobs.datasets = result.config.data
+        self._core.participant.set_limited_datasets(find_limited_datasets(result.config.data))
         self._services.training_hours.set(result.config.trainer.hours)
         logging.getLogger().setLevel(result.config.logging.level.upper())
 

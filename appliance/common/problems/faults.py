@@ -106,6 +106,11 @@ TRAINING_MEMORY = _error_fault(
     remedy="Export fewer rows or columns, or give the trainer of {node} more memory and restart it.",
     service_command="systemctl edit p2pfl-trainer",
 )
+TRAINING_UNACCOUNTED = _error_fault(
+    area="training",
+    remedy="Have the study's author correct its code. To take {node} out of the study, refuse it there.",
+    command="p2pfl-node study refuse NAME",
+)
 HUNG_DISK = _error_fault(
     area="disk",
     remedy="Check that disk, and the kernel's log. {node} takes part again as soon as the write returns.",

@@ -24,7 +24,7 @@ class PendingUpdates:
         """Keep a new update, unless its study has committed during the training."""
         self.by_study[update.study] = replace(update, round=max(update.round, self._next_round))
         if update.round <= self._last_commits.get(update.study, -1):
-            return [self._discard(update)]
+            return [self.discard(update)]
         return []
 
     def find(self, update_id: bytes) -> FinishedUpdate | None:
@@ -38,7 +38,7 @@ class PendingUpdates:
             update = self.by_study.get(model.study)
             if update is not None and update.round <= model.round:
                 key_id = model.key_id if model.base == update.base else b""
-                discards.append(self._discard(update, key_id))
+                discards.append(self.discard(update, key_id))
 
         self._next_round = next_round
         for study, update in self.by_study.items():
@@ -50,8 +50,8 @@ class PendingUpdates:
         """Discard the updates of the studies that have ended at this site."""
         # After a restart, the applied log may not have reached an update's round, or even its study.
         current = [update for update in self.by_study.values() if update.round == self._next_round]
-        return [self._discard(update) for update in current if has_ended(update.study)]
+        return [self.discard(update) for update in current if has_ended(update.study)]
 
-    def _discard(self, update: FinishedUpdate, key_id: bytes = b"") -> DiscardUpdate:
+    def discard(self, update: FinishedUpdate, key_id: bytes = b"") -> DiscardUpdate:
         del self.by_study[update.study]
         return DiscardUpdate(update_id=update.update_id, key_id=key_id)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.errors import DiskFullError, PrivacyError, StateError
+from appliance.common.errors import DiskFullError, PrivacyError, StateError, UnaccountedError
 from appliance.common.ids import Digest
 from appliance.federation.rounds.actions import Action
 from appliance.federation.rounds.core import NodeCore
@@ -33,6 +33,6 @@ def absence_reason(error: Exception) -> Absence:
         return "disk"
     if isinstance(error, StateError):
         return "storage"
-    if isinstance(error, PrivacyError):
+    if isinstance(error, PrivacyError) and not isinstance(error, UnaccountedError):
         return "privacy"
     return "task"

@@ -298,6 +298,8 @@ class WorkQueue:
             if not caller.is_auxiliary:
                 self._holders[order.study.name] = program
             program.assignment = self.current
+            if self.current is not None:
+                self.current.is_with_trainer = caller.is_trainer
             self._unclaimed_since = None
             self._claimed_at = self._clock()
         elif study is None:

@@ -15,6 +15,7 @@ def run_round(path, *, data="alias", is_earlier=True, has_trained=True):
     trainer = Mock()
     trainer.run.return_value = None
     stores = {name: Mock() for name in ("evaluations", "encoder", "column_sums", "overlaps", "data_reports", "archive")}
+    stores["epsilons"] = Mock()
     datasets = {"limited": Data("table", path, epsilon=1), "alias": Data("table", path)}
     models = Mock(**{"has.return_value": False})
     jobs = ParticipantJobs(

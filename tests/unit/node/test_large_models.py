@@ -33,6 +33,7 @@ def test_failed_training_verifies_the_base_without_loading_it(tmp_path, is_corru
         models.path(base).write_bytes(b"x" * MODEL_BYTES)
     trainer = Mock(**{"run.side_effect": OperatorError("out of memory")})
     stores = {name: Mock() for name in ("evaluations", "encoder", "column_sums", "overlaps", "data_reports", "archive")}
+    stores["epsilons"] = Mock()
     jobs = ParticipantJobs(trainer, models, Mock(), bytes, datasets={}, **stores)
 
     tracemalloc.start()

@@ -36,6 +36,7 @@ from appliance.federation.storage.updates import PendingUpdate, ResidualStore, U
 from appliance.node.handlers.aggregator_jobs import AggregatorJobs
 from appliance.node.handlers.overlap_reports import OverlapStore
 from appliance.node.handlers.participant_jobs import ParticipantJobs
+from appliance.node.handlers.reported_epsilons import ReportedEpsilons
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
 from appliance.protocol.model_metadata import Encoding, RoundKind
 from appliance.protocol.settings import Aggregation, Data, Delivery, Training
@@ -111,6 +112,7 @@ class Pair:
             evaluations=EvaluationStore(self.directory / "judgements"),
             encoder=encoder,
             column_sums=ColumnSumsStore(self.directory / "column-sums"),
+            epsilons=ReportedEpsilons(self.directory / "epsilons"),
             overlaps=OverlapStore(self.directory / "overlaps"),
             data_reports=DataReportStore(self.directory / "data-reports"),
             archive=StudyArchive(self.directory / "archive", "node0", self.models),
