@@ -1607,7 +1607,8 @@ class Audit:
 
     def describe_epsilon(self, last: Json) -> str:
         """Describe the epsilon that the study has spent, with a caveat unless the file shows only built-in code."""
-        spent = f"{last.get('epsilon', 0):g}"
+        epsilon = f"{last.get('epsilon', 0):g}"
+        spent = f"epsilon spent: {epsilon}"
         if self.study.get("privacy", {}).get("epsilon") is None:
             return spent
 
@@ -1620,6 +1621,8 @@ class Audit:
         has_own_initial_model = bool(self.study.get("initial"))
         if is_built_in and not has_own_code and not has_own_initial_model:
             return spent
+        if task.get("name") == "script":  # no ledger counts it
+            return f"epsilon: {epsilon}, as reported by the study's code"
         return f"{spent}, as reported by the study's code"
 
     def privacy_lines(self, last: Json) -> Iterator[str]:
@@ -1806,8 +1809,8 @@ def _version_lines(audit: Audit, lineage: Lineage, label: str) -> Iterator[str]:
     first_version = lineage.first["version"]
     committed_at = datetime.fromtimestamp(last["committed_at"], UTC)
     span = f"versions {first_version} to {last['version']}"
-    spent = audit.describe_epsilon(last)
-    yield f"{label}{span}, the last committed {committed_at:%Y-%m-%d %H:%M} UTC; epsilon spent: {spent}"
+    epsilon = audit.describe_epsilon(last)
+    yield f"{label}{span}, the last committed {committed_at:%Y-%m-%d %H:%M} UTC; {epsilon}"
     if first_version:
         yield f"MISSING: versions before {first_version}; release 0.2 kept only the latest ones, or they are withheld"
 

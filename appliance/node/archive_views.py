@@ -73,6 +73,7 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         watch=lineage.tracker.metric.name,
         better=lineage.tracker.metric.better,
         epsilon=spent_epsilon(state),
+        has_program_epsilon=state.has_program_epsilon,
         guarantee=guarantee,
         epsilon_note=epsilon_note(state, origin) if guarantee else "",
         trained_rounds=state.trained_rounds if has_model else 0,

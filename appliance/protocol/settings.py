@@ -416,6 +416,10 @@ class TaskSettings(Section, frozen=True):
         """Whether the column statistics describe the numeric features, and then their signed logarithms."""
         return self.name == "tabular"
 
+    def is_served_by_program(self, fingerprint: str) -> bool:
+        """Return whether the task is a script, or an initial model's fingerprint is not the built-in trainer's."""
+        return self.name == SCRIPT_TASK or re.search(r" \([0-9a-f]{12}\)$", fingerprint) is None
+
     def has_built_in_fingerprint(self, fingerprint: str) -> bool:
         """Return whether the task is built in, and an initial model's fingerprint has a built-in task's form."""
         # The form is the task's name, one word, and twelve hexadecimal digits in parentheses.

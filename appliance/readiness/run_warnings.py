@@ -4,6 +4,7 @@ OVERLAP_WARNING = (
     "initial: validation samples may have trained this model, so the metrics may be too good. A site can leave them "
     "out only if its built-in trainer has a record of the study that made the model."
 )
+_WITHHELD = "A site whose dataset has a privacy budget does not send such an update."
 
 
 def unaccounted_warning(reported: float, budget: float) -> str:
@@ -14,11 +15,12 @@ def unaccounted_warning(reported: float, budget: float) -> str:
     if reported:
         return (
             f"privacy.epsilon: the program reports epsilon {reported:g}, which exceeds the budget of {budget:g}, so "
-            "the models have no known guarantee. Let it spend less, or raise the budget."
+            f"the models have no known guarantee. {_WITHHELD} Add more noise, or raise the budget."
         )
     return (
         "privacy.epsilon: the program reports no epsilon, so the models have no known guarantee. It must train with "
-        "differential privacy itself, and pass epsilon= to work.submit; otherwise remove this key."
+        "differential privacy itself, and pass epsilon= to work.submit; otherwise remove this key. "
+        f"{_WITHHELD}"
     )
 
 

@@ -152,7 +152,7 @@ class Work:
                 metrics of ``counts``.
             validation_samples: the number of samples that ``metrics`` were computed on. Defaults to ``samples``.
             multi_label: only for an initial model: whether a sample may belong to any number of the classes.
-            epsilon: the privacy budget that the study has spent so far, if you train with differential privacy.
+            epsilon: the study's total epsilon so far, if you train with differential privacy. It must never fall.
             kept: evaluation statistics of the base model on further held-out samples. They are used for this site's
                 status and never leave the site.
         """

@@ -26,7 +26,7 @@ def abstract_facts(details: StudyDetails, methods: Methods) -> Iterator[Fact]:
     selection = [cohort[label] for label in ("Rows", "Persons") if label in cohort]
     yield "Cohort", "; ".join([f"dataset {details.study.task.data}", *selection])
     if rows := _count_training_rows(details):
-        yield "Training rows", format_training_rows(rows, details.study.privacy)
+        yield "Training rows", format_training_rows(rows, details.view)
 
     split = dict(methods.split)
     yield "Validation", split.get("Evaluated rows") or split["Validation set"]

@@ -18,7 +18,17 @@ from appliance.common.problems import studies as problems
 from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.views.studies import StudyDetails
 
-_VIEW_FIELDS = ("name", "state", "watch", "better", "trained_rounds", "max_rounds", "epsilon", "epsilon_note")
+_VIEW_FIELDS = (
+    "name",
+    "state",
+    "watch",
+    "better",
+    "trained_rounds",
+    "max_rounds",
+    "epsilon",
+    "epsilon_note",
+    "has_program_epsilon",
+)
 _METRIC_FIELDS = (
     "accuracy",
     "loss",

@@ -12,7 +12,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.node.status.formatting import format_percent
-from appliance.protocol.settings import Privacy
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyView
@@ -77,19 +76,19 @@ def print_summary(summary: ResultSummary, *, is_complete: bool, has_table: bool 
         click.echo(with_config(f"all figures and their limits: p2pfl-node study result {summary.study}"))
 
 
-def format_training_rows(rows: int, privacy: Privacy) -> str:
+def format_training_rows(rows: int, view: StudyView) -> str:
     """Format a count that sites have reported, and say if it is not exact."""
-    if privacy.epsilon is not None:
+    if view.has_noisy_metrics:
         return f"about {rows:,} (with noise)"
     return f"{rows:,}"
 
 
-def print_site_weights(view: StudyView, privacy: Privacy) -> None:
+def print_site_weights(view: StudyView) -> None:
     """Print the training rows that each site has reported, and the resulting weights, if the study shares them."""
     rows = []
     for site, result in view.site_results.items():
         if result.samples:
-            rows.append([site, format_training_rows(result.samples, privacy), format_percent(result.share)])
+            rows.append([site, format_training_rows(result.samples, view), format_percent(result.share)])
 
     if rows and not view.only_judges:
         _print_table([["Site", "Training rows", "Weight"], *rows])

@@ -81,7 +81,7 @@ def _model_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, a
         click.echo(msgspec.json.encode(summary))
     elif folder is None:
         print_summary(summary, is_complete=True, has_table=is_on_table(details.study))
-        print_site_weights(details.view, details.study.privacy)
+        print_site_weights(details.view)
 
 
 def _analysis_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, as_json: bool) -> None:

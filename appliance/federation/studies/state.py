@@ -20,7 +20,7 @@ from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteH
 from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.guarantee import Guarantee
-from appliance.protocol.metric_noise import MetricNoise, metric_noise
+from appliance.protocol.metric_noise import Margins, MetricNoise, metric_noise, with_margins
 from appliance.protocol.model_metadata import (
     ANALYSIS_ROUND,
     FINAL_EVALUATION,
@@ -28,6 +28,7 @@ from appliance.protocol.model_metadata import (
     TRAINING_ROUND,
     GlobalModel,
     MaskedSum,
+    Metrics,
     RoundKind,
     WallTime,
 )
@@ -176,6 +177,17 @@ class StudyState:
     def noise(self) -> MetricNoise | None:
         """The DP noise that model selection allows for; None without DP, or if the study started before protocol 3."""
         return None if self.progress.origin is None else metric_noise(self.study)
+
+    @property
+    def has_program_epsilon(self) -> bool:
+        """Whether a program reports the epsilon. No ledger counts it, and the noise is unknown. For display only."""
+        return self.study.privacy.epsilon is not None and self.study.task.is_served_by_program(self.initial.task)
+
+    def with_margins(self, metrics: Metrics, sites: int = 1) -> tuple[Metrics, Margins]:
+        """Return metrics for display, with the margins of the built-in trainer's noise. A program's have none."""
+        if self.has_program_epsilon:
+            return metrics, {}
+        return with_margins(self.study, metrics, sites)
 
     def thin(self) -> None:
         """Drop the versions beyond the retention limit. Changes no object that a copy of this state shares."""

@@ -121,7 +121,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             if not results:
                 raise OperatorError(f"the study was paused {simulation.events.pause}")
             for trained, metrics in results.items():
-                if simulation.events.unaccounted:  # the programs' noise is unknown, so there are no margins
+                if task_type(study.task).runs_program or simulation.events.unaccounted:  # the noise is unknown
                     curves[name][trained] = metrics, {}
                 else:
                     curves[name][trained] = with_margins(study, metrics, len(simulation.names))

@@ -178,7 +178,7 @@ def _privacy_gauges(studies: Sequence[StudyView], *, with_caveat: bool) -> Itera
         caveat = f"; {AS_REPORTED} where p2pfl_epsilon_unverified is 1"
 
     spent = {study.name: study.epsilon for study in studies if study.epsilon is not None}
-    spent_help = "Largest part of the study's own privacy budget spent by any site"
+    spent_help = "Largest part of the study's own privacy budget that any site has spent, or its program has reported"
     yield _labelled_gauge("study_epsilon", spent_help + caveat, "study", spent)
 
     bound_help = "Epsilon of the study's models, including earlier studies; +Inf if there is none or it is unknown"

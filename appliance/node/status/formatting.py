@@ -373,8 +373,8 @@ def build_quality_view(status: Status) -> QualityView | None:
     if metric == LOSS:  # the loss alone is hard to interpret
         details.extend(f"{name} {value:.4g}" for name, value in metrics.own.items())
 
-    has_budget = any(study.name == status.study and study.epsilon is not None for study in status.studies)
-    noise_note = ", with DP noise" if has_budget else ""
+    has_noise = any(study.name == status.study and study.has_noisy_metrics for study in status.studies)
+    noise_note = ", with DP noise" if has_noise else ""
     details.append(f"version {status.judged.version}, on {metrics.samples:,} pooled samples{noise_note}")
 
     here, local_score = _describe_local_quality(status, noise_note)

@@ -15,7 +15,6 @@ from appliance.node.status.diagnostics import EXPIRY_KINDS
 from appliance.node.status.formatting import active_study
 from appliance.node.status.site_participation import absences
 from appliance.node.status.waits import Component
-from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import Status
@@ -155,7 +154,7 @@ def _describe_model(state: StudyState, head: GlobalModel) -> str:
         text += f" (training {times.training_s:.1f}, transfer {times.transfer_s:.1f}, waiting {head.waiting_s:.1f})"
 
     if head.judged is not None:
-        metrics, margins = with_margins(state.study, head.judged, head.updates)
+        metrics, margins = state.with_margins(head.judged, head.updates)
         text += f"; version {head.version - 1} has {metrics.format(margins)}"
     return text
 

@@ -3,7 +3,7 @@
 from appliance.federation.studies.provenance import qualified_guarantee
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.protocol.guarantee import Guarantee, format_epsilon, with_note
-from appliance.protocol.metric_noise import Margins, with_margins
+from appliance.protocol.metric_noise import Margins
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 
 
@@ -31,19 +31,22 @@ def describe_privacy(state: StudyState, guarantee: Guarantee, note: str) -> str:
         return f"the model has {guarantee}, but these metrics are exact"
 
     budget = f"{format_epsilon(spent)} of {study.privacy.epsilon:g}"
+    if guarantee.epsilon is None and state.has_program_epsilon:
+        return f"{guarantee} (this study's budget: {study.privacy.epsilon:g})"  # a larger report is recorded as that
     if guarantee.epsilon is None:
         own_budget = with_note(f"{budget} spent", note)
         return f"{guarantee} (this study's budget: {own_budget})"
     if study.initial is None:
         return with_note(f"epsilon {budget}", note)
-    return f"{guarantee}, including earlier studies (this study's budget: {budget} spent)"
+    verb = "reported" if state.has_program_epsilon else "spent"
+    return f"{guarantee}, including earlier studies (this study's budget: {budget} {verb})"
 
 
 def pooled_metrics(state: StudyState | None, model: GlobalModel, metrics: Metrics) -> tuple[Metrics, Margins]:
     """Return a model's pooled metrics for display, and the margins of any DP noise in them."""
     if state is None:
         return metrics, {}
-    return with_margins(state.study, metrics, state.lineage.evaluating_sites(model))
+    return state.with_margins(metrics, state.lineage.evaluating_sites(model))
 
 
 def local_metrics(state: StudyState, metrics: Metrics) -> tuple[Metrics, Margins]:
@@ -53,4 +56,4 @@ def local_metrics(state: StudyState, metrics: Metrics) -> tuple[Metrics, Margins
     has_custom_metrics = bool(metrics.own)
     if has_majority_baseline or has_custom_metrics:
         return metrics, {}
-    return with_margins(state.study, metrics)
+    return state.with_margins(metrics)

@@ -3,7 +3,7 @@
 from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.ids import NodeName, Version
 from appliance.federation.studies.state import StudyState
-from appliance.protocol.metric_noise import Margins, with_margins
+from appliance.protocol.metric_noise import Margins
 from appliance.sdk.views.models import SiteResultView
 
 
@@ -26,7 +26,7 @@ def site_results(state: StudyState, version: Version | None) -> dict[NodeName, S
         metrics = None
         margins: Margins = {}
         if report.metrics is not None:
-            metrics, margins = with_margins(state.study, report.metrics)
+            metrics, margins = state.with_margins(report.metrics)
 
         if site in training:
             samples = report.samples

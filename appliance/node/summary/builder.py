@@ -23,7 +23,6 @@ from appliance.node.summary.performance import Outcome, build_performance, find_
 from appliance.node.summary.site_groups import SiteGroup
 from appliance.node.summary.site_parts import describe_participation, site_parts
 from appliance.node.summary.suppression import Suppression, plan_suppression
-from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.study import Study
 from appliance.sdk.summary_tables import describe_averaged_labels
@@ -68,7 +67,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
 
     by_site = []
     for site, reported in reports.items():
-        metrics, margins = with_margins(state.study, reported)
+        metrics, margins = state.with_margins(reported)
         result = build_performance(site, metrics, outcome, role=roles[site], sites=[site], margins=margins)
         if site in suppression.sites:
             result = _withhold(result)
@@ -166,7 +165,7 @@ def _role_groups(
 
 def _group_performance(state: StudyState, name: str, role: Role, group: SiteGroup) -> Performance:
     outcome = find_outcome(state.initial)
-    metrics, margins = with_margins(state.study, group.metrics(outcome), len(group.sites))
+    metrics, margins = state.with_margins(group.metrics(outcome), len(group.sites))
     performance = build_performance(name, metrics, outcome, role=role, sites=list(group.sites), margins=margins)
     if outcome != "binary":
         return performance

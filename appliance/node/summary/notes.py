@@ -91,8 +91,11 @@ def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]
         yield Note(f"The model lacks {discarded} earlier {noun} of training, which a rollback discarded.")
 
 
-def _row_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
-    if study.privacy.epsilon is not None:
+def _row_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
+    study = state.study
+    if state.has_program_epsilon:
+        yield Note("The study's code reports these metrics. They are exact, unless that code adds noise itself.")
+    elif study.privacy.epsilon is not None:
         yield Note(
             f"{MARGIN_NOTE} It omits the sampling error. Noisy sums allow no confidence intervals or calibration."
         )

@@ -42,7 +42,7 @@ def _describe_sent(details: StudyDetails) -> str:
 
     update = "noisy histograms of gradients and row counts" if study.kind.sums_histograms else "trained weights"
     text = f"{update}, and evaluation statistics, in each round"
-    if details.columns and study.privacy.epsilon is not None:
+    if details.columns and study.privacy.epsilon is not None and not details.view.has_program_epsilon:
         text += "; noisy statistics of columns, once"
     elif details.columns:
         text += "; the sums, sums of squares and counts of columns, once"
@@ -68,9 +68,11 @@ def _guarantee_facts(details: StudyDetails) -> Iterator[Fact]:
         yield "Differential privacy", "not used in this study"
     else:
         text = f"a budget of epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, for each row"
-        if view.epsilon is not None:
-            text += f"; this study has spent {format_epsilon(view.epsilon)}"
-        yield "Differential privacy", with_note(text, view.epsilon_note)
+        if view.has_program_epsilon:
+            text += "; the study's code must add the noise, and no ledger counts its epsilon"
+        elif view.epsilon is not None:
+            text += with_note(f"; this study has spent {format_epsilon(view.epsilon)}", view.epsilon_note)
+        yield "Differential privacy", text
 
     if view.guarantee is not None:
         yield "Guarantee of the model", str(view.guarantee)

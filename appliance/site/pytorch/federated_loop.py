@@ -327,7 +327,7 @@ def _check_study(work: Work, script_epochs: int) -> None:
     if work.study["privacy"]["epsilon"] is not None:
         problem = (
             "the study has privacy.epsilon, but federate adds no noise, and restores random generators that noise may "
-            "come from; use a Task, or add the noise in a loop over Site.work"
+            "come from; use a Task, to which the trainer applies DP-SGD"
         )
         work.fail(problem)
         raise OperatorError(problem)

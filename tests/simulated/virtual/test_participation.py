@@ -200,5 +200,5 @@ async def test_rejected_sealed_update_credits_no_site(tmp_path: Path) -> None:
 async def test_result_lists_the_weight_of_a_dominant_site(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     privacy = Privacy("sum", site_metrics="shared")
     async with running(tmp_path, nodes=3, privacy=privacy, rounds=THREE_ROUNDS) as cluster:
-        print_site_weights(await finished(cluster), privacy)
+        print_site_weights(await finished(cluster))
     assert re.search(r"node2 +\d+ +57\.1 %", capsys.readouterr().out)

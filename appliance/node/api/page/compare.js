@@ -4,7 +4,15 @@ import { chart, dot, isOffScale, legend, legendEntry, line, pointing, rule, slid
 import { findVersion, metricScale, plottedMetrics, series, setCursor } from "./curves.js";
 import { h, memo } from "./elements.js";
 import { count, listed } from "./format.js";
-import { availableMetrics, formatMetricOf, hasMetric, metricLabel, metricValue, watchedMetric } from "./metrics.js";
+import {
+  availableMetrics,
+  formatMetricOf,
+  hasMetric,
+  hasNoise,
+  metricLabel,
+  metricValue,
+  watchedMetric,
+} from "./metrics.js";
 import { setQuery } from "./routes.js";
 import { extent, roundScale } from "./scales.js";
 import { curvesOf, detailsOf, store } from "./store.js";
@@ -127,7 +135,7 @@ function modelText(study, result) {
 
 function resultRow({ study, color, result }, metrics) {
   const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name)];
-  if (study.epsilon !== null) name.push(h("small", {}, " with DP noise"));
+  if (hasNoise(study)) name.push(h("small", {}, " with DP noise"));
   if (result?.scope) name.push(h("small", {}, ` ${result.scope}`));
 
   const values = metrics.map((metric) => formatMetricOf(result, metric));

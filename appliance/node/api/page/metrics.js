@@ -42,6 +42,11 @@ export function watchedMetric({ watch }) {
   return NEVER_WATCHED.includes(watch) ? customName(watch) : watch;
 }
 
+/** Return whether the built-in trainer adds DP noise to a study's metrics and row counts. */
+export function hasNoise(study) {
+  return study.epsilon !== null && !study.has_program_epsilon;
+}
+
 function formatWithMargin(value, margin) {
   const exponent = Math.floor(Math.log10(margin));
   const decimalsForTwoDigits = 1 - exponent;

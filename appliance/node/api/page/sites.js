@@ -3,6 +3,7 @@
 import { h } from "./elements.js";
 import { forestPlot } from "./forest.js";
 import { count, number, percent } from "./format.js";
+import { hasNoise } from "./metrics.js";
 import { clamp, extent, linearScale } from "./scales.js";
 import { store } from "./store.js";
 import {
@@ -85,7 +86,7 @@ function siteColumns(study, summary, entries) {
     cell: ({ training }) => format(training[field]),
   });
 
-  const rowsHeading = study.epsilon === null ? "Training rows" : "Training rows (with noise)";
+  const rowsHeading = hasNoise(study) ? "Training rows (with noise)" : "Training rows";
   const columns = [
     ...metricColumns,
     { heading: "Evaluated rows", value: ({ result }) => result?.rows, cell: ({ result }) => result.rows_text },

@@ -7,7 +7,7 @@ import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
 import { capitalize, count, number, plural } from "./format.js";
 import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard, statisticsCard } from "./methods.js";
-import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
+import { formatMetricOf, hasNoise, metricLabel, studyResult } from "./metrics.js";
 import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { reviewCards, reviewOrigin } from "./review.js";
 import { compareLink, studyLink } from "./routes.js";
@@ -68,12 +68,14 @@ function guaranteeFigure({ guarantee }, details) {
 
 function spentEpsilonFigure(study, details) {
   if (study.epsilon === null) return null;
+  if (study.has_program_epsilon && study.guarantee?.kind === "unknown") return null; // the recorded value is capped
 
   const budget = details?.study.privacy.epsilon;
   const remarks = [];
   if (budget) remarks.push(`of ${number(budget)}, by this study alone`);
   if (study.epsilon_note) remarks.push(study.epsilon_note);
-  return figure("Epsilon spent", formatEpsilon(study.epsilon), remarks.join(", "));
+  const label = study.has_program_epsilon ? "Highest epsilon" : "Epsilon spent";
+  return figure(label, formatEpsilon(study.epsilon), remarks.join(", "));
 }
 
 function modelTitle(study, points, summary) {
@@ -88,7 +90,7 @@ function modelTitle(study, points, summary) {
 
 function summaryFigures(study, points, summary, maxMetrics) {
   let remark = "";
-  if (study.epsilon !== null) remark = ", with DP noise and its 99 % margin";
+  if (hasNoise(study)) remark = ", with DP noise and its 99 % margin";
   if (hasIntervals(summary)) remark = ", with 95 % confidence intervals";
   const title = h("b", {}, modelTitle(study, points, summary));
   return [note(title, thresholdText(summary) + remark), headline(summary, maxMetrics)];
@@ -101,7 +103,7 @@ function pooledFigures(study, maxMetrics) {
 
   let evaluation = `, on ${plural(result.metrics.samples, "validation row")}`;
   if (study.validation_only.length > 0) evaluation += ", including validation-only sites";
-  if (study.epsilon !== null) evaluation += ", with DP noise and its 99 % margin";
+  if (hasNoise(study)) evaluation += ", with DP noise and its 99 % margin";
 
   const metrics = result.names.slice(0, maxMetrics);
   const items = metrics.map((metric) => figure(metricLabel(metric), formatMetricOf(result, metric)));
