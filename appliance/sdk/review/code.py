@@ -41,7 +41,7 @@ def code_risks(study: Study) -> Iterator[str]:
     yield "It can use this site's other datasets, whatever their privacy budgets."
     yield (
         f"It can change or delete every dataset that {user} can write, and every such privacy ledger, which records "
-        "the budget spent."
+        "the built-in trainer's privacy loss."
     )
     yield _describe_unverified(task)
     if study.privacy.epsilon and task_type(task).runs_program:
