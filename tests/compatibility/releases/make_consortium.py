@@ -6,6 +6,8 @@ DIRECTORY/consortium.tar.xz has four members with their own trust anchors, site 
 personalized models, an analysis, the studies of ``GENERATED``, a running study with a compressed sum, and a backup.
 It also has a description, approved variants, a pending proposal, two changed tables, declared identifiers, validated
 regressions on one row for each person, a decision threshold, and a study that was paused in a round.
+It has a computed last layer, and two studies that were paused between rounds: a tabular network with bins, a schedule
+and server momentum, and a script whose optimizer and scheduler ``federate`` keeps.
 Two members got SIGKILL. The keys are for tests only, and the data is synthetic.
 """
 
@@ -28,10 +30,19 @@ from appliance.federation.storage.updates import UpdateStore
 from appliance.node.membership.member_config import edit_document
 from appliance.protocol.operator_requests import SetStudyState
 from tests.compatibility.releases.make_stored import TIMEOUT_S, strip_owner
-from tests.compatibility.releases.stored import HOLDERS, LATE_HOLDERS, MEMBERS, PORT, THRESHOLD, Consortium
+from tests.compatibility.releases.stored import (
+    HOLDERS,
+    LATE_HOLDERS,
+    MEMBERS,
+    NODES,
+    PORT,
+    SCRIPT_ROUNDS,
+    THRESHOLD,
+    Consortium,
+)
 from tests.end_to_end.process.waiting import until
 
-FIRST_PORT = PORT + 220
+FIRST_PORT = PORT + 260
 """Each release needs 40 ports of its own, because they are committed and the tests run in parallel."""
 
 TRAINING = """privacy = { exchange = "sum", site_metrics = "shared" }
@@ -100,14 +111,46 @@ GENERATED = {
     "private": "--data visits --label died",
     "archived": "--data visits --label died",
     "private-trees": "--data visits --label died --model trees --epsilon 8",
+    "layer": "--data scans --architecture shufflenet_v2_x0_5 --size 32 --weights weights/backbone.safetensors --freeze",
 }
 """The options of ``study new`` for each study."""
+LAST_ROUNDS = {"trees": 8, "private-trees": 8, "layer": 3}
+"""The other generated studies have one round."""
+PAUSE_WINDOW_S = 8.0
+"""The interval between the rounds of a study that is paused between two of them."""
 SCRIPT = """import numpy as np
 from p2pfl_node import Site
 
 for work in Site().work(first={"w": np.zeros(4, np.float32)}):
     work.submit({"w": np.asarray(work.weights["w"]) + 0.1}, samples=100, metrics={"loss": 1.0})
 """
+FEDERATED_SCRIPT = """import torch
+from p2pfl_node import federate
+
+torch.manual_seed(0)
+model = torch.nn.Linear(3, 1)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.5)
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.5)
+
+
+def evaluate():
+    state = optimizer.state.get(model.bias, {})
+    return {
+        "loss": model.bias.exp().item(),
+        "steps": float(state.get("step", 0)),
+        "moment": float(state.get("exp_avg", 0)),
+        "rate": optimizer.param_groups[0]["lr"],
+        "scheduled": scheduler.last_epoch,
+    }
+
+
+for epoch in federate(model, evaluate, train_samples=40, val_samples=40, keep=[optimizer, scheduler]):
+    optimizer.zero_grad()
+    model(torch.ones(3)).sum().backward()
+    optimizer.step()
+    scheduler.step()
+"""
+"""Reports the state of its optimizer and scheduler as metrics. Each gradient is 1, so a test can compute that state."""
 
 
 def record(home: Path) -> None:
@@ -125,6 +168,8 @@ def record(home: Path) -> None:
         _run_variant(cluster)
         _propose_evaluation(cluster)
         _publish_description(cluster)
+        _pause_network(cluster)
+        _pause_script(cluster)
         _pause_in_round(cluster)
 
         compressed = 'delivery = { compression = "int8" }'
@@ -168,6 +213,7 @@ def _found(cluster: Consortium) -> None:
     # A description is withheld once its table's absolute path changes, so this table stays outside the archive.
     registry = folder.with_name("registry.csv")
     _write_visits(registry, rng)
+    _write_backbone(folder / "weights/backbone.safetensors")
 
     for number, node in enumerate(MEMBERS):
         file = folder / node / "node.toml"
@@ -184,6 +230,7 @@ def _found(cluster: Consortium) -> None:
         values = {
             ("operator", "port"): FIRST_PORT + 2 + 10 * number,
             ("consensus", "election_timeout_s"): 5.0,
+            ("studies", "code"): "../weights",
             ("data", "visits", "id"): "patient",
             ("data", "claims", "id"): "holder",
             # Local models take space and CPU time. Only node1 predicts with its own.
@@ -212,15 +259,23 @@ def _run_generated(cluster: Consortium) -> None:
 
 
 def _generate(cluster: Consortium, name: str) -> Path:
+    file = _draft(cluster, name, GENERATED[name], last=LAST_ROUNDS.get(name, 1))
+    if name == "private":
+        text = re.sub(r"(?m)^watch.*", "", file.read_text())
+        text = re.sub(r"(?m)^site_metrics.*", "epsilon = 8.0", text)
+        file.write_text(text)
+    if name == "layer":
+        assert 'last_layer = "lda"' in file.read_text()
+    return file
+
+
+def _draft(cluster: Consortium, name: str, options: str, *, last: int) -> Path:
     with contextlib.chdir(cluster.folder):
-        cluster.call("study", "new", name, *GENERATED[name].split(), "--yes")
+        cluster.call("study", "new", name, *options.split(), "--yes")
 
     file = cluster.folder / f"{name}.toml"
-    last = 8 if "trees" in name else 1
     text = re.sub(r"(?m)^last = \d+", f"last = {last}", file.read_text())
-    if name == "private":
-        text = re.sub(r"(?m)^watch.*", "", text)
-        text = re.sub(r"(?m)^site_metrics.*", "epsilon = 8.0", text)
+    text = re.sub(r"(?m)^warmup_rounds = \d+", "warmup_rounds = 1", text)
     file.write_text(text)
     return file
 
@@ -248,6 +303,47 @@ def _propose_evaluation(cluster: Consortium) -> None:
 def _publish_description(cluster: Consortium) -> None:
     cluster.call("data", "publish", "registry", "--yes", node="node0")
     _wait(cluster.descriptions, "the description is listed")
+
+
+def _pause_network(cluster: Consortium) -> None:
+    file = _draft(cluster, "network", "--data visits --label died", last=3)
+    for key in ("numeric_bins", "schedule", "momentum"):
+        assert f"\n{key} = " in file.read_text(), key
+
+    _start_with_interval(cluster, file)
+    _pause_at_version(cluster, "network", 3)
+
+
+def _pause_script(cluster: Consortium) -> None:
+    """node3 takes no part, because the test restores it from a backup, which lacks what ``federate`` keeps."""
+    (cluster.folder / "loop").mkdir()
+    (cluster.folder / "loop/train.py").write_text(FEDERATED_SCRIPT)
+    sites = " ".join(f"--site {node}" for node in NODES)
+    file = _draft(cluster, "federated", f"loop/train.py --data visits {sites}", last=SCRIPT_ROUNDS)
+
+    _start_with_interval(cluster, file)
+    for node in NODES:
+        cluster.call("study", "approve", "federated", node=node)
+    _pause_at_version(cluster, "federated", 2)
+    for node in NODES:
+        checkpoints = cluster.folder / node / "state/trainer/checkpoint"
+        assert any(checkpoints.rglob("round-1")), f"{node} has kept nothing"
+
+
+def _start_with_interval(cluster: Consortium, file: Path) -> None:
+    text = re.sub(r"(?m)^interval_s = \S+", f"interval_s = {PAUSE_WINDOW_S}", file.read_text())
+    file.write_text(text)
+    cluster.call("study", "start", file)
+
+
+def _pause_at_version(cluster: Consortium, name: str, version: int) -> None:
+    """Version 1 holds only statistics, so version 2 is the result of the first training round."""
+    digest = cluster.studies()[name]["digest"]
+    until(lambda: len(cluster.lineage(name)) > version, f"{name} has version {version}", within_s=TIMEOUT_S)
+    cluster.api().submit_request(SetStudyState(study=name, to="pause", digest=digest))
+
+    _wait(lambda: cluster.studies()[name]["view"]["state"] == "paused", f"{name} is paused")
+    assert cluster.lineage(name)[-1]["version"] == version, "increase PAUSE_WINDOW_S"
 
 
 def _pause_in_round(cluster: Consortium) -> None:
@@ -312,6 +408,28 @@ def _write_scans(folder: Path, rng: random.Random) -> None:
         for index in range(30):
             pixels = bytes(darkest + rng.randrange(128) for _ in range(64))
             Image.frombytes("L", (8, 8), pixels).save(folder / label / f"{index}.png")
+
+
+def _write_backbone(path: Path) -> None:
+    """Write random weights with only two values in each convolution, which compress well."""
+    # test_mixed_releases.py imports this module, and needs no PyTorch in its own process.
+    import torch  # noqa: PLC0415
+    from safetensors.torch import save_file  # noqa: PLC0415
+
+    from p2pfl_node import declare_operators  # noqa: PLC0415
+
+    declare_operators()
+    import torchvision  # noqa: PLC0415
+
+    torch.manual_seed(0)
+    state = torchvision.models.shufflenet_v2_x0_5().state_dict()
+    state["fc.weight"].zero_()
+    for name, tensor in state.items():
+        if tensor.dim() == 4:
+            state[name] = tensor.sign() / tensor[0].numel() ** 0.5
+
+    path.parent.mkdir()
+    save_file(state, path)
 
 
 if __name__ == "__main__":

@@ -38,6 +38,8 @@ LATE_HOLDERS = range(1000, 1050)
 """The persons that node2 adds to that table while the study ``paused`` is paused."""
 THRESHOLD = 0.3
 """The decision threshold of the study ``alarm``."""
+SCRIPT_ROUNDS = 3
+"""The rounds of the study ``federated``, each of one epoch. It is paused after the first."""
 
 
 def unpack(release: str, folder: Path) -> None:
@@ -188,6 +190,8 @@ class Consortium(Cluster):
             self._export_private_trees(out)
         if (self.folder / "persons.toml").exists():
             self._export_persons_and_alarm(out)
+        if (self.folder / "layer.toml").exists():
+            self._export_layer_and_network(out)
 
     def _export_generated(self, out: Path) -> None:
         """Export from the studies that are recorded from 0.4 on."""
@@ -211,6 +215,13 @@ class Consortium(Cluster):
         self.call("evidence", "persons", "--totals", "--out", out / "persons-evidence.json")
         predict = "model", "predict", "latest", self.folder / "node1/visits.csv", "--study", "alarm"
         self.call(*predict, "--common", "--out", out / "alarm.csv")
+
+    def _export_layer_and_network(self, out: Path) -> None:
+        """Export from the studies that are recorded from 0.7 on."""
+        for study, data in (("layer", "scans"), ("network", "visits.csv")):
+            predict = "model", "predict", "latest", self.folder / "node1" / data, "--study", study
+            self.call(*predict, "--common", "--out", out / f"{study}.csv")
+            self.call("evidence", study, "--out", out / f"{study}-evidence.json")
 
 
 def _command(*args: str | Path) -> list[str]:

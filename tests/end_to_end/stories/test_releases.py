@@ -27,8 +27,10 @@ from tests.compatibility.releases.stored import (
     HOLDERS,
     LATE_HOLDERS,
     MEMBERS,
+    NODES,
     PORTS,
     RELEASES,
+    SCRIPT_ROUNDS,
     THRESHOLD,
     Cluster,
     Consortium,
@@ -110,7 +112,7 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
-@pytest.mark.ci_cases("9558dad6")
+@pytest.mark.ci_cases("3f1efdde")
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
 def test_consortium_stored_by_release_loads_and_its_backup_restores(
     archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -122,6 +124,7 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
     cluster.call("restore", tmp_path / "node3.zip", node="node3")
     is_from_0_5_on = "proposed" in expected
     is_from_0_6_on = "paused" in expected
+    is_from_0_7_on = "federated" in expected
     if is_from_0_5_on:
         cluster.add_visits("node2", first_patient=2000)
 
@@ -162,6 +165,9 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
             check_declared_identifiers_apply(cluster)
             check_analysis_of_persons(cluster, again / "persons")
             check_threshold_decides(again / "alarm.csv")
+        if is_from_0_7_on:
+            check_paused_network_finishes(cluster, expected["network"])
+            check_script_continues_with_kept_state(cluster, expected["federated"])
 
     for name, study in expected.items():
         assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
@@ -288,6 +294,31 @@ def check_threshold_decides(predictions: Path) -> None:
         is_event = float(row["died_yes"]) >= THRESHOLD
         assert (row["died_predicted"] == "yes") == is_event
     assert any(THRESHOLD <= float(row["died_yes"]) < 0.5 for row in rows), "the default must decide otherwise"
+
+
+def check_paused_network_finishes(cluster: Consortium, stored: dict[str, Any]) -> None:
+    cluster.call("study", "resume", "network")
+    wait_until_finished(cluster, "network")
+
+    trained = cluster.lineage("network")[len(stored["lineage"])]
+    assert (trained["base"], trained["updates"]) == (stored["lineage"][-1]["digest"], len(MEMBERS))
+
+
+def check_script_continues_with_kept_state(cluster: Consortium, stored: dict[str, Any]) -> None:
+    """The release has trained the first round, so a script that starts with new objects reports one step too few."""
+    assert stored["lineage"][-1]["study_round"] == 1
+    cluster.call("study", "resume", "federated")
+    wait_until_finished(cluster, "federated")
+
+    uninterrupted = {
+        "steps": SCRIPT_ROUNDS,
+        "moment": 1 - 0.9**SCRIPT_ROUNDS,  # Adam's moving average of gradients that are all 1
+        "rate": 0.5 * 0.5**SCRIPT_ROUNDS,
+        "scheduled": SCRIPT_ROUNDS,
+    }
+    final = cluster.lineage("federated")[-1]
+    assert final["updates"] == len(NODES)
+    assert final["metrics"]["own"] == pytest.approx(uninterrupted, rel=1e-3)
 
 
 def study_view(cluster: Consortium, name: str) -> dict[str, Any]:
