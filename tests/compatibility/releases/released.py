@@ -4,6 +4,7 @@ import io
 import shutil
 import subprocess
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.archives import DATA_FILTER
@@ -21,8 +22,8 @@ def has_code(release: str) -> bool:
     return result.returncode == 0
 
 
-def unpack_code(release: str, folder: Path) -> None:
-    """Extract a release's ``appliance`` package into a directory."""
-    packed = subprocess.run(["git", "archive", release, "appliance"], cwd=ROOT, capture_output=True, check=True)
+def unpack_code(release: str, folder: Path, packages: Sequence[str] = ("appliance",)) -> None:
+    """Extract a release's packages into a directory."""
+    packed = subprocess.run(["git", "archive", release, *packages], cwd=ROOT, capture_output=True, check=True)
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
         archive.extractall(folder, **DATA_FILTER)

@@ -1,4 +1,4 @@
-"""Nodes of release 0.6 and of this checkout train together, and are upgraded one by one without losing a round."""
+"""Nodes of release 0.7 and of this checkout train together, and are upgraded one by one without losing a round."""
 
 import contextlib
 import random
@@ -29,8 +29,8 @@ from tests.end_to_end.stories.release_nodes import (
 )
 from tests.ports import free_ports
 
-RELEASE = "9558dad6"
-OLD, NEW = "0.6.0", __version__
+RELEASE = "3f1efdde"
+OLD, NEW = "0.7.0", __version__
 OLD_PROTOCOL = RELEASE_PROTOCOLS[RELEASE]
 HAS_NEW_PROTOCOL = PROTOCOL_VERSION > OLD_PROTOCOL
 SIZE = 4
@@ -58,12 +58,12 @@ T = TypeVar("T")
 
 
 class MixedCluster:
-    """Four nodes created by ``init`` of release 0.6. Each runs a trainer of its own version."""
+    """Four nodes created by ``init`` of release 0.7. Each runs a trainer of its own version."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         code = {OLD: folder / OLD, NEW: ROOT}
-        unpack_code(RELEASE, code[OLD])
+        unpack_code(RELEASE, code[OLD], ("appliance", "p2pfl_node"))
         check_output(
             "init", folder / "cluster", "--nodes", str(SIZE), "--base-port", str(free_ports(10 * SIZE)), code=code[OLD]
         )
@@ -201,7 +201,7 @@ def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> No
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_rolling_upgrade_from_0_6_loses_no_round_and_is_reversible(cluster: MixedCluster) -> None:
+def test_rolling_upgrade_from_0_7_loses_no_round_and_is_reversible(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
     # Without a new protocol, old and new nodes finalize the previous upgrade, so that finalization is always tested.
     if not HAS_NEW_PROTOCOL:
@@ -221,7 +221,7 @@ def test_rolling_upgrade_from_0_6_loses_no_round_and_is_reversible(cluster: Mixe
     cluster.restart(node0, NEW)
     cluster.restart(node1, NEW)
 
-    # A cluster of only new nodes has stored nothing that 0.6 can't read.
+    # A cluster of only new nodes has stored nothing that 0.7 can't read.
     after = cluster.restart(node3, OLD)
     assert after["samples"] == before["samples"]
     assert cluster.protocols() == {OLD_PROTOCOL}
