@@ -55,12 +55,15 @@ def merge_small_bins(scores: ScoreStatistics, rows_per_person: int = 0) -> Score
 
     Many equal scores leave small bins beside theirs. ``rows_per_person`` is that of ``DataHistory``.
     """
-    minimum = max(min_published_bin(sum(scores.bin_samples)), min_shared_rows(rows_per_person))
+    minimum = min_published_bin(sum(scores.bin_samples))
+    person_rows = min_shared_rows(rows_per_person)
+    remaining = sum(scores.bin_samples)
     samples: list[int] = []
     events: list[int] = []
     predicted: list[float] = []
     for count, event_count, mean in zip(scores.bin_samples, scores.bin_events, scores.bin_predicted, strict=True):
-        if samples and min(samples[-1], count) < minimum:
+        # Most bins may lack the rows of ten persons, so those are collected until they suffice.
+        if samples and (min(samples[-1], count) < minimum or min(samples[-1], remaining) < person_rows):
             predicted[-1] = min((predicted[-1] * samples[-1] + mean * count) / (samples[-1] + count), 1.0)
             samples[-1] += count
             events[-1] += event_count
@@ -68,6 +71,7 @@ def merge_small_bins(scores: ScoreStatistics, rows_per_person: int = 0) -> Score
             samples.append(count)
             events.append(event_count)
             predicted.append(mean)
+        remaining -= count
     return replace(scores, bin_samples=tuple(samples), bin_events=tuple(events), bin_predicted=tuple(predicted))
 
 

@@ -36,6 +36,7 @@ from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
+from appliance.sdk.views.data import ROW_LIMIT_NOTE
 from appliance.sdk.views.models import LineageEntry
 from appliance.system.files import state_errors, write_atomically
 from appliance.system.temp_files import SpoolFile
@@ -144,6 +145,9 @@ def export(
     elif entry.metrics is not None and entry.metrics.scores is not UNSET:
         scores = merge_small_bins(entry.metrics.scores, details.view.data.rows_per_person)
         entry = replace(entry, metrics=replace(entry.metrics, scores=scores))
+
+    if entry.metrics is not None and details.view.data.limits_rows_per_person:
+        _print_notes([ROW_LIMIT_NOTE])
 
     conversion = Export(
         config=config,

@@ -18,7 +18,7 @@ from appliance.protocol.data_reports import DataReport
 from appliance.protocol.metrics import LOSS
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.versioning import DATASET_RULES_VERSION, FEATURE_VERSIONS
-from appliance.sdk.views.data import DATA_FILES, DataView, SiteDataView, ValidationSet
+from appliance.sdk.views.data import DATA_FILES, ROW_LIMIT_NOTE, DataView, SiteDataView, ValidationSet
 from appliance.sdk.views.studies import StudyView
 from appliance.task_types.registry import task_type
 
@@ -99,6 +99,9 @@ def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Ite
             yield f"The data of {site} changed {data.changes} times, last {when}."
         else:
             yield f"The data of {site} changed {when}."
+
+    if state.limits_rows_per_person and state.lineage.tracker.best is not None:
+        yield ROW_LIMIT_NOTE  # no site says whether it has declared an identifier
 
     history = state.progress.data
     if differing := [site for site in sites if history.state_of(site).differs_from_initial]:

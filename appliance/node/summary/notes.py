@@ -112,22 +112,10 @@ def _row_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
 def _person_notes(state: StudyState) -> Iterator[Note]:
     if state.progress.data.rows_per_person:
         yield Note(
-            f"Persons have several rows, so calibration bins are merged until each has {MIN_SHARED_SAMPLES} persons.",
+            f"Persons have several rows, so calibration bins are merged until each is sure to have "
+            f"{MIN_SHARED_SAMPLES} persons. That can leave a single bin.",
             "method",
         )
-
-    task = task_type(state.study.task)
-    split = task.split_settings() or {}
-    may_know_persons = task.has_feature_columns or task.source == "images" or not state.study.task.is_built_in
-    if not state.limits_rows_per_person or task.runs_program or not may_know_persons:
-        return
-
-    # No site says whether it has declared an identifier, but a generated study then splits by it.
-    yield Note(
-        "These figures may be biased: in a study that began before protocol 7, a site with a declared identifier "
-        "leaves out rows of persons who have several. On protocol 7, a new study evaluates all rows.",
-        "main" if _has_groups(split) else "detail",
-    )
 
 
 def _threshold_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
@@ -192,7 +180,9 @@ def _suppression_notes(summary: ResultSummary, state: StudyState, suppression: S
         return
 
     withholds_group = any(group.is_withheld for group in summary.groups)
-    scope: Scope = "main" if withholds_group else "detail"
+    # If no site has enough persons of a class, the total's rows can overstate its persons too.
+    may_overstate = state.progress.data.rows_per_person and len(suppression.small) == len(summary.by_site)
+    scope: Scope = "main" if withholds_group or may_overstate else "detail"
     names = format_names(suppression.small)
     condition = f"has fewer than {MIN_SHARED_SAMPLES} rows"
     if state.progress.data.rows_per_person:

@@ -195,7 +195,7 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
         return (
             "A member that has an image can test whether it took part. At three sites, a test recognized about one "
             "image in three from these sums, and one in twenty from training. Both are lower bounds. Approve only if "
-            "your agreements forbid that."
+            "your agreements forbid such tests."
         )
 
     if not study.kind.has_model:

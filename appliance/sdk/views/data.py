@@ -10,6 +10,10 @@ ValidationSet = dict[str, str | None]
 """What decides a model's validation rows: for each aspect, such as "split", an opaque value, or None if unknown."""
 DATA_FILES = "data files"
 """The aspect that also differs if an export has the same rows in another order or format."""
+ROW_LIMIT_NOTE = (
+    "The metrics may be biased: the study began before protocol 7, so any site with a declared identifier has left out "
+    "rows of persons who have several. On protocol 7, a new study evaluates all rows."
+)
 
 
 class SiteDataView(Struct, frozen=True, kw_only=True):

@@ -117,7 +117,7 @@ def test_site_with_all_rows_names_class_metrics_only_of_ten_persons():
 
 
 @pytest.mark.parametrize(
-    ("rows_per_person", "merged"), [(0, (40, 45, 40, 80)), (4, (40, 45, 40, 80)), (8, (125, 80)), (16, (205,))]
+    ("rows_per_person", "merged"), [(0, (40, 45, 40, 80)), (4, (40, 45, 40, 80)), (8, (85, 120)), (16, (205,))]
 )
 def test_merge_small_bins_merges_only_the_small_ones(rows_per_person, merged):
     scores = ScoreStatistics(
