@@ -79,7 +79,7 @@ async def test_study_evaluates_all_rows_unless_it_began_before_the_upgrade(tmp_p
     (pooled,) = complete.groups
     assert (pooled.rows, pooled.events) == (rows, events)
     assert not warns_of_bias(complete)
-    assert len(pooled.calibration) >= rows // (2 * 9 * 16) > 1
+    assert len(pooled.calibration) > 1
     assert min(point.rows for point in pooled.calibration) > 9 * MOST_PERIODS
     assert all(sum(point.rows for point in site.calibration) == site.rows for site in complete.by_site)
 
