@@ -119,7 +119,7 @@ def reconcile(
         privacy = details.study.privacy
         data = details.study.task.data
         predates_restore = details.at <= restored_at + MAX_CLOCK_SKEW_S
-        if not predates_restore or privacy.epsilon is None:
+        if not predates_restore or privacy.epsilon is None or not is_charged_to_ledger(details.study):
             continue
         if _has_decided(node, details) and record.is_outdated(data):
             epsilon = cost_at_limit_delta(privacy.epsilon, privacy.delta)

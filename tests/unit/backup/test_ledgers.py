@@ -10,7 +10,7 @@ from appliance.backup.ledgers import reconcile
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import PrivacyError
 from appliance.config.config import load
-from appliance.protocol.settings import Data, Privacy, Rounds
+from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import SiteView
 from appliance.trainer.privacy.accounting import PrivacyPlan
@@ -78,6 +78,12 @@ def test_study_of_other_sites_is_not_charged(site):
     run("restore", site.file, site.archive)
     others = Study("lost", rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0, sites=("node1", "node2", "node3")))
     assert site.reconcile(others) == ["old"]
+
+
+def test_study_of_a_script_is_not_charged(site):
+    run("restore", site.file, site.archive)
+    script = Study("lost", task=TaskSettings("script", data="digits"), privacy=Privacy(epsilon=1.0))
+    assert site.reconcile(script) == ["old"]
 
 
 def test_limit_of_dataset_counts_entire_budgets_after_a_restore(site):
