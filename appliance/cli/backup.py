@@ -135,8 +135,9 @@ def restore(
 ) -> None:
     """Restore the backup FILE. Stop the node and its trainer first.
 
-    Replaced files are moved aside. The node then rejoins by itself. It takes part in no study with privacy.epsilon
-    until you have run restore --reconcile. With - as FILE, the backup comes from standard input.
+    Replaced files are moved aside. The node then rejoins by itself. The trainer spends no privacy budget until you have
+    run restore --reconcile. A script's study continues only with an unknown guarantee, or without this site, if its
+    epsilon may have fallen. With - as FILE, the backup comes from standard input.
     """
     if is_ledgers:
         if source is None or reconcile or state:

@@ -1632,7 +1632,7 @@ class Audit:
         elif initial := self.study.get("initial"):
             yield f"privacy: the epsilon omits the initial model ({initial}), whose guarantee is unknown from this file"
         if last.get("is_unaccounted"):
-            yield "privacy: the guarantee is unknown, because a site reported no epsilon within the budget"
+            yield "privacy: the guarantee is unknown: a site's epsilon was missing, too high, or may have fallen"
 
     def _verify_budget(self) -> None:
         """Verify that the reported epsilon fits the study's privacy budget, to expose models of a same-named study."""

@@ -290,6 +290,8 @@ class Assignment:
     Attributes:
         is_auxiliary: whether the work is for a second process of the trainer, because the first must keep its state.
         is_with_trainer: whether the built-in trainer has taken the work, or a program that it has started.
+        last_contribution: ``RecordedStudy.last_round`` of a study with ``privacy.epsilon``, or 0 if there is none.
+        committed_epsilon: the highest epsilon that the study's models record, from any site.
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
@@ -305,6 +307,8 @@ class Assignment:
         self.order = order
         self.is_auxiliary = False
         self.is_with_trainer = False
+        self.last_contribution: Round = 0
+        self.committed_epsilon = 0.0
         self.fraction_done = 0.0
         self.problem = ""
         self.data_report: DataReport | None = None

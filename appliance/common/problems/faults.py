@@ -111,6 +111,12 @@ TRAINING_UNACCOUNTED = _error_fault(
     remedy="Have the study's author correct its code. To take {node} out of the study, refuse it there.",
     command="p2pfl-node study refuse NAME",
 )
+EPSILON_FELL = _error_fault(
+    area="epsilon",
+    remedy="The study's privacy guarantee is unknown. Stop it, and start one with a Task, or with code that saves its "
+    "accountant.",
+    command="p2pfl-node study stop NAME",
+)
 HUNG_DISK = _error_fault(
     area="disk",
     remedy="Check that disk, and the kernel's log. {node} takes part again as soon as the write returns.",
@@ -178,7 +184,8 @@ CONFLICTING_VOTES = _fault_with_advice(
 _RESTORED = "this node was restored from a backup, and does not vote until the others have made it a learner."
 _RESTORED_ADVICE = (
     "That needs protocol 2 or later, and a leader. If this lasts although other members have a leader, join with a new "
-    "export from one of them. Test the connections with"
+    "export from one of them. If the other members are gone for good, as when this node became the only voter after "
+    "its backup, stop it and run member recover. Test the connections with"
 )
 RESTORED = Problem(
     kind="fault-restore",

@@ -82,6 +82,11 @@ def find_last_rounds(studies: Studies, order: WorkOrder, site: NodeName, history
     return last_rounds
 
 
+def find_last_contribution(state: StudyState, site: NodeName, history: VoterHistory) -> Round:
+    """Return the round that a site's record of a study's epsilons must reach; 0 if no entry shows a contribution."""
+    return _find_last_round(state, site, PastMembers(history)) or 0
+
+
 def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName], history: VoterHistory) -> RecordedStudy:
     if site not in state.approvals:
         return RecordedStudy.of_study(state.study, rounds=0, last_round=None)

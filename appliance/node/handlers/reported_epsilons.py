@@ -1,5 +1,7 @@
 """Holds a study's code to the epsilons that it reports. Nobody can verify that the code adds the noise."""
 
+import logging
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
@@ -7,22 +9,33 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.common.errors import UnaccountedError
-from appliance.common.ids import start_id
+from appliance.common.ids import Round, StudyName, start_id
 from appliance.consent.privacy_limit import Budget
 from appliance.federation.rounds.participation import BUDGET_TOLERANCE, is_unaccounted
 from appliance.protocol.model_metadata import TRAINING_ROUND
-from appliance.site.work_orders import WorkOrder
+from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.system.checksummed import read_or_default, write_checksummed
 
 MAX_STUDIES = 1000
 _MAGIC = b"p2pfl-node reported epsilons 1\n"
 
+log = logging.getLogger(__name__)
+
 
 class ReportedEpsilon(Struct, frozen=True, forbid_unknown_fields=True):
-    """The highest epsilon of a study's updates at this site, and the first lower one after it, if there was one."""
+    """What a study's code has reported at this site.
+
+    Attributes:
+        highest: the highest epsilon of its updates.
+        fallen_to: the first lower epsilon after that; None if there was none.
+        last_round: the round of its latest result, counted across all studies.
+        is_bound: whether ``highest`` is the highest epsilon of all sites, because this site's reports were lost.
+    """
 
     highest: float = 0.0
     fallen_to: float | None = None
+    last_round: Round = 0
+    is_bound: bool = False
 
 
 class ReportedEpsilons:
@@ -37,33 +50,62 @@ class ReportedEpsilons:
     def has_fallen(self, start: str) -> bool:
         return self._get(start).fallen_to is not None
 
-    def add(self, order: WorkOrder, epsilon: float) -> None:
+    def add(self, assignment: Assignment, epsilon: float) -> None:
         """Record the epsilon of a result. Raises StateError.
 
         Only the study's training rounds count, also at a validation-only site. A missing epsilon is no lower one.
         """
-        is_training_round = order.kind == TRAINING_ROUND or order.study_round > 0
+        order = assignment.order
         start = start_id(order.study.digest, order.started_at)
-        if not epsilon or not is_training_round or self.has_fallen(start):
+        if self.has_fallen(start):
             return
 
+        record = self._get(start)
+        has_lost_reports = record.last_round < assignment.last_contribution
+        if has_lost_reports and record.highest < assignment.committed_epsilon:
+            record = replace(record, highest=assignment.committed_epsilon, is_bound=True)
+
+        is_training_round = order.kind == TRAINING_ROUND or order.study_round > 0
+        if epsilon and is_training_round:
+            if epsilon >= record.highest:
+                record = replace(record, highest=epsilon, is_bound=False)
+            elif epsilon * BUDGET_TOLERANCE < record.highest:
+                record = replace(record, fallen_to=epsilon)
+
+        self._save({start: replace(record, last_round=order.round)})
+        if fall := self.describe_fall(start, order.study.name):
+            log.warning("%s", fall)
+
+    def begin_at(self, starts: Iterable[str], round_: Round) -> None:
+        """Expect no reports up to a round from the studies that have no record. Raises StateError."""
+        records = {start: ReportedEpsilon(last_round=round_) for start in starts if start not in self.by_start}
+        if records:
+            self._save(records)
+
+    def describe_fall(self, start: str, study: StudyName) -> str:
+        """Return how a study's epsilon has fallen at this site; empty if it has not."""
         known = self._get(start)
-        if epsilon > known.highest:
-            self._save({start: ReportedEpsilon(highest=epsilon)})
-        elif epsilon * BUDGET_TOLERANCE < known.highest:
-            self._save({start: replace(known, fallen_to=epsilon)})
+        if known.fallen_to is None:
+            return ""
+        if known.is_bound:
+            return (
+                f"the epsilon that the code of {study} reports may have fallen: this site has lost its earlier "
+                f"reports, as after a restore, and {known.fallen_to:.4g} is below the {known.highest:.4g} that the "
+                "study's models record"
+            )
+        return (
+            f"the epsilon that the code of {study} reports fell from {known.highest:.4g} to {known.fallen_to:.4g}, "
+            "as when a restart resets its accountant"
+        )
 
     def require_no_fall(self, order: WorkOrder, budget: Budget) -> None:
         """Raise UnaccountedError if the study's epsilon has ever fallen at this site."""
-        known = self._get(start_id(order.study.digest, order.started_at))
-        if known.fallen_to is None:
-            return
-        raise UnaccountedError(
-            f"the epsilon that the code of {order.study.name} reports fell from {known.highest:.4g} to "
-            f"{known.fallen_to:.4g}, as when a restart resets its accountant; the data has a privacy budget "
-            f"({budget.key}), so this site sends nothing more in this study; start a new study, with a Task or with "
-            "code that saves its accountant"
-        )
+        start = start_id(order.study.digest, order.started_at)
+        if fall := self.describe_fall(start, order.study.name):
+            raise UnaccountedError(
+                f"{fall}; the data has a privacy budget ({budget.key}), so this site sends nothing more in this "
+                "study; start a new study, with a Task or with code that saves its accountant"
+            )
 
     def merge(self, other: "ReportedEpsilons") -> None:
         """Add another store's records. A fall outranks any other record. Raises StateError."""
@@ -83,8 +125,8 @@ class ReportedEpsilons:
         self.by_start = latest
 
 
-def _rank(record: ReportedEpsilon) -> tuple[bool, float]:
-    return record.fallen_to is not None, record.highest
+def _rank(record: ReportedEpsilon) -> tuple[bool, float, Round]:
+    return record.fallen_to is not None, record.highest, record.last_round
 
 
 def merge_reported_epsilons(target: Path, other: Path) -> None:

@@ -3,9 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Privacy
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.restores import restore
 from tests.simulated.virtual.test_faulty_sums import all_up, rounds, wait_for_end
 
 SITE = "node1"
@@ -21,9 +23,9 @@ def set_budget(cluster):
     cluster.configure([SITE], data={name: replace(each, epsilon=5.0) for name, each in data.items()})
 
 
-def report_epsilons(cluster, epsilon_of_round):
+def report_epsilons(cluster, epsilon_of_round, site=SITE):
     """Make the site report this epsilon in each training round, and none otherwise. Return the trained rounds."""
-    trainer = cluster[SITE]._services.trainer
+    trainer = cluster[site]._services.trainer
     run = trainer.run
     trained = []
 
@@ -114,6 +116,57 @@ async def test_falling_epsilon_makes_the_guarantee_unknown(tmp_path, exchange, h
         assert guarantees(cluster) == {"unknown"}
         assert contributions(cluster) == ([4, 3, 3] if has_budget else [4, 4, 4])
         assert names_the_budget(cluster) == has_budget
+        assert "fallen" in cluster[SITE].status().studies[0].guarantee.reason
+        assert cluster.find_logs("from 0.5 to 0.3", SITE)
+
+
+def names_a_fall(cluster):
+    return any(problem.kind == "fault-epsilon" for problem in cluster[SITE].status().problems)
+
+
+@pytest.mark.ci_cases("restore-0.2-unknown", "restore-1.0-private", "upgrade-0.2-private")
+@pytest.mark.parametrize(
+    ("event", "epsilon", "guarantee"),
+    [
+        ("restore", 0.2, "unknown"),
+        ("restore", 1.0, "private"),
+        ("loss", 0.2, "unknown"),
+        ("restart", 0.2, "private"),
+        ("upgrade", 0.2, "private"),
+    ],
+)
+@on_virtual_time
+async def test_site_that_lost_its_reports_needs_the_studys_highest_epsilon(
+    tmp_path, monkeypatch, event, epsilon, guarantee
+):
+    monkeypatch.setattr(StudyState, "has_program_epsilon", True)
+    settings = {"privacy": PRIVACY["sum"], "rounds": replace(rounds(4), quorum=4), "training_s": lambda *_: 3.0}
+    if event == "upgrade":
+        settings["protocol"] = 6
+
+    async with running(tmp_path, nodes=4, **settings) as cluster:
+        await all_up(cluster)
+        for site in cluster.up:
+            report_epsilons(cluster, lambda _, site=site: 0.1 if site == SITE else 0.5, site)
+        await cluster.until(lambda: contributions(cluster))
+        backup = cluster.copy(SITE)
+        await cluster.until(lambda: len(contributions(cluster)) == 3)
+
+        cluster.kill(SITE)
+        if event != "restart":
+            (cluster.state_dirs[SITE] / "epsilons").unlink()
+        if event == "restore":
+            await restore(cluster, SITE, backup)
+        else:
+            cluster.start(SITE)
+            await all_up(cluster)
+        trained = report_epsilons(cluster, lambda _: epsilon)
+        if guarantee == "unknown":
+            await cluster.until(lambda: names_a_fall(cluster))
+        await wait_for_end(cluster)
+
+        assert trained
+        assert guarantees(cluster) == {guarantee}
 
 
 @on_virtual_time

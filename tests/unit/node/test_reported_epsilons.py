@@ -19,7 +19,7 @@ EVALUATE = replace(TRAIN, kind="judge", study_round=0)
 VALIDATE = replace(TRAIN, kind="judge", is_validation_only=True)
 
 
-def submit(path, epsilon, order=TRAIN, *, budget=3.0, is_with_trainer=False):
+def submit(path, epsilon, order=TRAIN, *, budget=3.0, is_with_trainer=False, logged=(0, 0.0)):
     """Return the epsilon that a newly started node sends for a result."""
     trainer = Mock(**{"run.return_value": WorkResult(STUDY.digest, samples=100, epsilon=epsilon)})
     stores = {name: Mock() for name in ("evaluations", "encoder", "column_sums", "overlaps", "data_reports", "archive")}
@@ -29,6 +29,7 @@ def submit(path, epsilon, order=TRAIN, *, budget=3.0, is_with_trainer=False):
 
     assignment = jobs.assign(order)
     assignment.is_with_trainer = is_with_trainer
+    assignment.last_contribution, assignment.committed_epsilon = logged
     return jobs.train(assignment).epsilon
 
 
@@ -74,6 +75,12 @@ def test_only_code_without_a_ledger_is_recorded(path):
 
     with pytest.raises(UnaccountedError):
         submit(path, 0.0, built_in)
+
+
+def test_evaluation_after_lost_reports_does_not_hide_the_loss(path):
+    submit(path, 0.0, replace(VALIDATE, round=8), logged=(7, 2.8))
+    with pytest.raises(UnaccountedError):
+        submit(path, 0.7, replace(TRAIN, round=9), logged=(8, 2.8))
 
 
 @pytest.mark.parametrize("epsilons", [(2.0,), (1.0, 0.5)], ids=["higher", "fallen"])
