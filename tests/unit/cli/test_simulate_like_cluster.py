@@ -191,7 +191,7 @@ def test_script_without_an_epsilon_within_the_budget_is_named(epsilon, is_accoun
     simulated = simulate(CONFIGS[0])
     for output in (simulated, run("check", "s.toml", CONFIGS[0])):
         assert ("program reports" not in output) == is_accounted
-    assert ("±" in simulated) == is_accounted
+    assert "±" not in simulated
 
 
 @pytest.mark.release
