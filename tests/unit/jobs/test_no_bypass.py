@@ -28,6 +28,8 @@ HARMLESS = (
     # These locate and hash a module, and never import it.
     "appliance.trainer.loading.task_code.code_digest",
     "appliance.trainer.loading.task_code.resolve_factory",
+    # It parses source files, and runs none.
+    "appliance.trainer.programs.module_names.find_imports",
     # These describe the result of a job.
     "appliance.local.simulation.events.Events",
     "appliance.trainer.flower.capture.",

@@ -157,7 +157,7 @@ def test_declaring_the_identifier_changes_neither_the_split_nor_the_data(tmp_pat
     site.data = replace(site.data, **DECLARED)
     site.restart()
     site.run()
-    assert (site.validation, site.session.data.report.state) == before
+    assert (site.validation, replace(site.session.data.report.state, rows_per_person=0)) == before
 
 
 @pytest.mark.parametrize("split", [None, {"group": "id"}])

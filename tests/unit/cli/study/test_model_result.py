@@ -169,7 +169,8 @@ def test_report_links_every_module_and_nothing_ends_its_script_early():
 async def test_first_page_marks_noisy_rows_and_names_the_group(command, node, tmp_path, epsilon):
     found = next(each for each in node.details if each.study.name == "mortality")
     privacy = replace(found.study.privacy, epsilon=epsilon)
-    node.details = [replace(found, study=replace(found.study, privacy=privacy))]
+    view = replace(found.view, epsilon=epsilon)
+    node.details = [replace(found, study=replace(found.study, privacy=privacy), view=view)]
     await command("mortality", "--out", tmp_path)
 
     report = (tmp_path / "report.html").read_text()
