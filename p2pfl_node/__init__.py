@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from appliance.common.errors import NodeGoneError, OperatorError
     from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work, WorkHeldError
-    from appliance.site.pytorch.federated_loop import federate
+    from appliance.site.pytorch.federated_range import federate
     from appliance.site.pytorch.federated_trainer import federate_trainer
     from appliance.trainer.datasets import load
     from appliance.trainer.images.dataset import read_images
@@ -66,7 +66,7 @@ else:
         "Work": "appliance.site.client",
         "WorkHeldError": "appliance.site.client",
         "declare_operators": "appliance.trainer.vision",
-        "federate": "appliance.site.pytorch.federated_loop",
+        "federate": "appliance.site.pytorch.federated_range",
         "federate_trainer": "appliance.site.pytorch.federated_trainer",
         "load": "appliance.trainer.datasets",
         "read_features": "appliance.trainer.tabular.exported_features",

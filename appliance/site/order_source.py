@@ -16,8 +16,6 @@ from appliance.site.work import Work
 
 STUDY_VARIABLE = "P2PFL_STUDY"
 """``NAME@DIGEST`` of the study whose bundle the trainer has started."""
-SCRIPT_EPOCHS_KEY = "script_epochs"
-"""The key in an initial model's metadata under which ``federate`` records the script's own epochs, or 0."""
 POLL_TIMEOUT_S = 1.0
 """The interval at which a program that ends with its study asks for the study's state."""
 DELETION_GRACE_S = 30.0

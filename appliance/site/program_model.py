@@ -16,6 +16,7 @@ from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.mapped_file import Content
 from appliance.site.payloads import EncodedWeights, Weights, decode_weights, encode_weights
+from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.tied_tensors import find_tied, without_tied
 
 
@@ -103,6 +104,8 @@ class ProgramModel:
     def check(self, base: Content, study: Mapping[str, Any], *, compares_shapes: bool = True) -> list[str]:
         """Verify that a round's base model belongs to this program, and return warnings."""
         try:
+            # First, because other classes also give other shapes, which would not name the cause.
+            ScriptMetadata.decode(self._metadata).require_same(ScriptMetadata.decode(read_metadata(base)))
             self._base_ties = _read_ties(base)
             description = self.declared.without_tied(self._base_ties).check(base, compares_shapes=compares_shapes)
         except RemoteError as error:

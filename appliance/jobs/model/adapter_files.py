@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays
 from appliance.common.errors import OperatorError
-from appliance.site.order_source import SCRIPT_EPOCHS_KEY
+from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"

@@ -13,7 +13,7 @@ from appliance.jobs.simulation.training_job import site_setups
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
-from appliance.site.order_source import SCRIPT_EPOCHS_KEY
+from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
 
 
 class ScriptEpochsJob(Job[int], frozen=True):

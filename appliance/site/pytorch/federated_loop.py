@@ -1,165 +1,122 @@
-"""``federate``: a PyTorch script's loop over epochs, as a layer over ``Site.work``."""
+"""The loop of ``federate`` and ``federate_trainer``, as a layer over ``Site.work``."""
 
-import logging
-import os
-import sys
+import contextlib
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Any
 
-from msgspec import Struct
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
-from appliance.site.client import SITE_VARIABLE, Site
-from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
-from appliance.site.order_source import SCRIPT_EPOCHS_KEY, STUDY_VARIABLE
+from appliance.common.layer_patterns import LayerPatterns
+from appliance.site.client import Site
 from appliance.site.payloads import to_count, to_number
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore, forked_random_state
+from appliance.site.pytorch.membership import Membership, Round
+from appliance.site.pytorch.notices import Notices, format_names, print_line
+from appliance.site.pytorch.optimizer_state import PendingGradients, find_outside_parameters
 from appliance.site.pytorch.ranks import Ranks
-from appliance.site.pytorch.script_module import ScriptModule
+from appliance.site.pytorch.schedules import Schedule
+from appliance.site.pytorch.script_module import LocalTensors, ScriptModule
+from appliance.site.script_metadata import ScriptMetadata, digest_value
 from appliance.site.work import Work
 
-DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"
+PROGRESS_INTERVAL_S = 0.25
+"""A loop over steps reports to the node at most this often."""
 
 Evaluate = Callable[[], Mapping[str, Any]]
 
-log = logging.getLogger(__name__)
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptArguments:
+    """The arguments that ``federate`` and ``federate_trainer`` share."""
 
-def federate(
-    model: nn.Module,
-    evaluate: Evaluate,
-    *,
-    train_samples: int,
-    val_samples: int,
-    keep: Sequence[Any] = (),
-    epochs: int | range | None = None,
-    site: Path | str | None = None,
-    study: str | None = None,
-) -> Iterator[int]:
-    """Replace ``range(epochs)`` in a training loop, whose body trains ``model`` for one epoch.
-
-        for epoch in federate(model, evaluate, train_samples=900, val_samples=100, keep=[optimizer], epochs=10):
-            train_one_epoch()
-
-    In a study, each round loads and evaluates the global model, yields its epochs, and submits the weights. After the
-    loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after each epoch.
-
-    Args:
-        evaluate: returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``.
-        train_samples, val_samples: the sizes of this site's training set and validation set.
-        keep: the objects whose state survives a restart, such as the optimizer and the scheduler. It stays at the site.
-        epochs: their number, or a range such as ``range(1, 11)``; None is one epoch. A study sets its own number.
-        site, study: for a script that you start yourself, the node's site socket and the study's name. They default
-            to ``P2PFL_SITE`` and ``P2PFL_STUDY``.
-
-    Raises OperatorError.
-    """
-    if epochs is not None and not isinstance(epochs, range):
-        epochs = range(epochs)
-    loop = FederatedLoop(model, evaluate, train_samples=train_samples, val_samples=val_samples, keep=keep)
-
-    membership = find_membership(site, study)
-    if membership is None:
-        return loop.run_alone(range(1) if epochs is None else epochs)
-    return loop.run(membership, epochs)
-
-
-class Membership(Struct, frozen=True):
-    """The site socket and the study that a script joins."""
-
-    socket: Path
-    study: str
-
-
-def find_membership(site: Path | str | None, study: str | None) -> Membership | None:
-    """Return what the arguments or the environment declare. If they name no site, say so and return None."""
-    socket = site or os.environ.get(SITE_VARIABLE)
-    started_study, _, _ = os.environ.get(STUDY_VARIABLE, "").partition("@")
-    name = started_study or study
-
-    if not socket:
-        if os.environ.get("RANK", "0") == "0":
-            _print("This run trains alone: no study started it, and no site is given.")
-        return None
-    if not name:
-        raise OperatorError(f"name the study to join at {socket}: set {STUDY_VARIABLE}, or pass study= to federate")
-    return Membership(socket=Path(socket).absolute(), study=name)
-
-
-def study_epochs(work: Work) -> int | None:
-    """Return the number of epochs of all of a study's rounds; None if it has no last round."""
-    last: int | None = work.study["rounds"]["last"]
-    epochs: int = work.study["training"]["epochs"]
-    return None if last is None else last * epochs
-
-
-class _Step(Struct, frozen=True):
-    """What rank 0 tells the other ranks about a work.
-
-    Attributes:
-        run: tells this run of the study at this site from all others.
-        round, epochs: ``Work.study_round`` and ``Work.epochs``.
-    """
-
-    run: str
-    round: int
-    epochs: int
+    train_samples: int
+    val_samples: int | None
+    keep: Sequence[Any]
+    local: LayerPatterns
+    same: Mapping[str, Any] | None
 
 
 class FederatedLoop:
-    """The loop of ``federate``. With several processes, all of them run it, and only rank 0 talks to the node."""
+    """With several processes, all of them run the loop, and only rank 0 talks to the node."""
 
     def __init__(
-        self, model: nn.Module, evaluate: Evaluate, *, train_samples: int, val_samples: int, keep: Sequence[Any]
+        self,
+        model: nn.Module,
+        evaluate: Evaluate | None,
+        arguments: ScriptArguments,
+        schedule: Schedule,
+        notices: Notices,
+        *,
+        trainer_state: Mapping[str, Any] | None = None,
     ) -> None:
-        self._module = ScriptModule(model)
+        """``trainer_state`` has further objects to keep, by name. Raises OperatorError."""
+        self._module = ScriptModule(model, arguments.local)
         self._evaluate_model = evaluate
-        self._train_samples = to_count("train_samples", train_samples)
-        self._val_samples = to_count("val_samples", val_samples)
-        self._kept = KeptObjects(keep)
-        self._model_copies = self._module.find_copies(keep)
-        self._ranks = Ranks()
-        self._checkpoints = Path(os.environ.get(CHECKPOINTS_VARIABLE) or DEFAULT_CHECKPOINTS).absolute()
+        self._train_samples = to_count("train_samples", arguments.train_samples)
+        self._val_samples = _count_validation_samples(evaluate, arguments.val_samples, notices)
+        self._schedule = schedule
+        self._notices = notices
+        self._script = replace(
+            schedule.describe(),
+            local=self._module.local_entries,
+            same=_digest_same(arguments.same),
+            labels=self._module.digest_labels(),
+        )
 
+        outside = self._find_unshared_parameters(arguments.keep)
+        self._gradients = PendingGradients([*self._module.parameters(), *outside])
+        own_state = {
+            "schedule": schedule.kept,
+            "local": LocalTensors(self._module),
+            "outside": dict(enumerate(outside)),
+            "gradients": self._gradients,
+        }
+        self._kept = KeptObjects(arguments.keep, {**own_state, **(trainer_state or {})})
+        self._model_copies = self._module.find_copies(arguments.keep)
+        self._ranks = Ranks()
+
+        self._site: Site | None = None
         self._work: Work | None = None
         """The latest work. It stays None on the other ranks."""
         self._state_round: int | None = None
         """The saved round whose state the kept objects have; None if they have another."""
         self._own_buffers = self._module.copy_statistics()
         """The buffers as the script built them, until a round has shown which of them training changes."""
+        self._reported_at = 0.0
+        self.part = range(0)
+        """The epochs or steps that the latest number of ``run`` stands for."""
 
-    def run_alone(self, epochs: range) -> Iterator[int]:
-        for epoch in epochs:
-            yield epoch
+    def run_alone(self) -> Iterator[int]:
+        for part in self._schedule.divide_alone():
+            yield from part
 
             metrics = self._evaluate()
-            if self._ranks.rank == 0:
-                _print(f"epoch {epoch}: {_format_metrics(metrics)}")
+            if metrics:
+                print_line(f"{self._schedule.noun} {part[-1]}: {_format_metrics(metrics)}")
 
-    def run(self, membership: Membership, epochs: range | None) -> Iterator[int]:
-        """Yield the study's epochs, numbered like ``epochs``, until the study has ended."""
-        script_epochs = len(epochs or ())
-        numbering = epochs or range(1)
+    def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:
+        """Yield the study's epochs or steps until the study has ended, or else only the first step of each round."""
         store = None
         has_trained = False
-        for step in self._steps(membership, script_epochs):
-            directory = self._checkpoints / f"{step.run}-{self._ranks.rank}-of-{self._ranks.size}"
-            store = KeptStateStore(directory, self._kept)
-
-            self._restore_state(store, step)
+        for round_ in self._rounds(membership):
+            store = KeptStateStore(membership.state_directory(round_, self._ranks), self._kept)
+            self._restore_state(store, round_)
             self.load_global_model()
-            metrics = self._evaluate()
 
-            if not step.epochs:
-                self._submit(metrics)
+            if not round_.trains:
+                self._evaluate_only(round_)
                 continue
-            if not has_trained and step.round > 1:
-                self._warn_if_nothing_is_kept(step)
+            metrics = self._evaluate()
+            if not has_trained:
+                self._announce_training(round_)
             has_trained = True
-            for index in self._train(store, step, metrics):
-                yield numbering.start + index * numbering.step
+
+            numbers = self._schedule.of_round(round_)
+            yield from self._train(store, round_, metrics, numbers, 1 if yields_each_step else len(numbers))
 
         self.load_global_model()
         if store is not None:
@@ -177,50 +134,76 @@ class FederatedLoop:
         for name in names:
             self._ranks.broadcast_tensor(tensors[name])
 
-    def _steps(self, membership: Membership, script_epochs: int) -> Iterator[_Step]:
+    def _find_unshared_parameters(self, keep: Sequence[Any]) -> list[Tensor]:
+        outside = find_outside_parameters(keep, self._module.parameters())
+        if outside:
+            shapes = format_names([str(list(parameter.shape)) for parameter in outside])
+            self._notices.add(
+                "unshared-parameters",
+                f"an optimizer trains parameters outside the model, of the shapes {shapes}. They are not shared, and "
+                "exports lack them. Pass all networks in one nn.ModuleDict, and name in local= those that must stay",
+            )
+        return outside
+
+    def _rounds(self, membership: Membership) -> Iterator[Round]:
         if self._ranks.rank != 0:
-            while step := self._ranks.broadcast(None, _Step):
-                yield step
+            while round_ := self._ranks.broadcast(None, Round):
+                yield round_
             return
 
-        for work in self._works(membership, script_epochs):
-            started_at = work.order["started_at"]
-            step = _Step(run=f"{membership.study}-{work.site}-{started_at}", round=work.study_round, epochs=work.epochs)
-            self._ranks.broadcast(step, _Step)
-            yield step
-        self._ranks.broadcast(None, _Step)
+        for work in self._works(membership):
+            round_ = Round.of_work(work)
+            self._compare_scripts(round_.script or self._script)
+            self._ranks.broadcast(round_, Round)
+            yield round_
+        self._ranks.broadcast(None, Round)
 
-    def _works(self, membership: Membership, script_epochs: int) -> Iterator[Work]:
-        with Site(membership.socket) as site:
-            works = site.work(
+    def _works(self, membership: Membership) -> Iterator[Work]:
+        with Site(membership.socket) as self._site:
+            works = self._site.work(
                 membership.study,
                 initial=self._module.state_dict(),
                 statistics=self._module.statistics,
                 frozen=self._module.frozen,
-                metadata={SCRIPT_EPOCHS_KEY: str(script_epochs), **self._module.adapter_metadata()},
+                metadata={**self._script.encode(), **self._module.adapter_metadata()},
                 until_finished=True,
             )
             for work in works:
-                if self._work is None:
-                    _check_study(work, script_epochs)
+                _reject_privacy_budget(work)
                 self._work = work
                 yield work
 
         if self._work is None:
             raise OperatorError(f"the study {membership.study} has ended without work that this script could do")
 
-    def _restore_state(self, store: KeptStateStore, step: _Step) -> None:
+    def _compare_scripts(self, starting: ScriptMetadata) -> None:
+        """Name the differences to the starting site that don't stop this site."""
+        if starting.labels and self._script.labels not in ("", starting.labels):
+            self._notices.add(
+                "labels",
+                "this site's label2id differs from the starting site's, so the sites may number their classes "
+                "differently. Give all sites the same labels, in the same order",
+            )
+        if keys := sorted(starting.same.keys() ^ self._script.same.keys()):
+            self._notices.add(
+                "same",
+                f"only one of this site and the starting site has {format_names(keys)} in same=, so the values are "
+                "not compared. Run the same script at all sites",
+            )
+
+    def _restore_state(self, store: KeptStateStore, round_: Round) -> None:
         """Give the kept objects their latest state from before this round, so a repeated round steps nothing twice."""
         saved = self._ranks.intersect(store.rounds())
-        if step.epochs:
-            saved = {round_ for round_ in saved if round_ < step.round}
+        if round_.trains:
+            saved = {number for number in saved if number < round_.number}
 
         if saved and max(saved) != self._state_round:
             store.restore(max(saved))
-            self._state_round = max(saved)
         if not saved:
+            self._schedule.check(round_, self._notices)
             self._initialize_model_copies()
-        if not step.epochs:
+        self._state_round = None  # ``evaluate`` may change the kept objects too
+        if not round_.trains:
             return
 
         latest = max(saved, default=0)
@@ -228,22 +211,23 @@ class FederatedLoop:
             store.save(latest)
         store.remove_except(latest)
 
-        missed = step.round - 1 - latest
-        if missed and self._ranks.rank == 0 and not self._kept.is_empty:
-            log.warning(
-                "round %d: this site has no state from the last %d of the earlier rounds, so the objects in keep "
-                "continue from round %d, and a scheduler is that far behind the other sites'",
-                step.round,
-                missed,
-                latest,
+        missed = round_.number - 1 - latest
+        if missed and self._kept.may_have_schedule:
+            self._notices.add(
+                "schedule-behind",
+                f"in round {round_.number}, this site lacked the state of {missed} of the earlier rounds, so a "
+                "scheduler in keep is that far behind the other sites'. Compute the learning rate from the loop's "
+                f"{self._schedule.noun}, or raise rounds.deadline_s if this site was late",
             )
 
-    def _warn_if_nothing_is_kept(self, step: _Step) -> None:
-        if self._kept.is_empty and self._ranks.rank == 0:
-            log.warning(
-                "the script starts in round %d, and keep is empty, so its optimizer, its schedule and its variables "
-                "are reset; list the objects that must continue in keep",
-                step.round,
+    def _announce_training(self, round_: Round) -> None:
+        if self._ranks.rank == 0 and (summary := self._schedule.summarize(round_)):
+            print_line(summary)
+        if self._kept.is_empty and round_.number > 1:
+            self._notices.add(
+                "nothing-kept",
+                f"the script started again in round {round_.number}, and keep is empty, so its optimizer, its "
+                "schedule and its variables were reset. List the objects that must continue in keep",
             )
 
     def _initialize_model_copies(self) -> None:
@@ -252,45 +236,59 @@ class FederatedLoop:
         for copy in self._model_copies:
             copy.load(self._module.state_dict())
 
+    def _evaluate_only(self, round_: Round) -> None:
+        # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
+        with self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext():
+            metrics = self._evaluate()
+        self._submit(metrics)
+
     def _evaluate(self) -> Mapping[str, Any]:
+        """Return the metrics on rank 0; otherwise, or without ``evaluate``, none."""
+        if self._evaluate_model is None:
+            return {}
+
         # The number of evaluations varies with pauses, so they must not change the batches that training draws.
         with forked_random_state(), self._module.evaluating():
             metrics = self._evaluate_model()
 
-        if self._ranks.rank != 0:
+        if self._ranks.rank != 0 or metrics is NO_METRICS:
             return {}
         if not isinstance(metrics, Mapping) or not metrics:
             raise OperatorError(
                 'evaluate must return the metrics by name, such as {"loss": 0.4, "accuracy": 0.9}, but it returned '
-                f"{type(metrics).__name__}"
+                f"{'none' if isinstance(metrics, Mapping) else type(metrics).__name__}; omit it if there are none"
             )
         return {name: to_number(name, value) for name, value in metrics.items()}
 
-    def _train(self, store: KeptStateStore, step: _Step, metrics: Mapping[str, Any]) -> Iterator[int]:
-        """Yield a round's epochs, counted from the study's first, and submit the result."""
-        self._state_round = None
+    def _train(
+        self, store: KeptStateStore, round_: Round, metrics: Mapping[str, Any], numbers: range, stride: int
+    ) -> Iterator[int]:
+        """Yield every ``stride``-th of a round's epochs or steps, and submit the result."""
+        self._send_notices()
         frozen_sums = self._module.frozen_sums()
         global_buffers = self._module.copy_statistics() if self._own_buffers else {}
-        for done in range(step.epochs):
-            if self._must_end(done / step.epochs):
-                return
-            yield (step.round - 1) * step.epochs + done
+        with self._gradients.watching():
+            for done in range(0, len(numbers), stride):
+                if self._must_end(done / len(numbers)):
+                    return
+                self.part = numbers[done : done + stride]
+                yield numbers[done]
         self._module.require_frozen_unchanged(frozen_sums)
         if self._own_buffers:
-            self._warn_of_replaced_buffers(global_buffers)
+            self._report_replaced_buffers(global_buffers)
             self._own_buffers = {}
 
         # Saved first, because the node does not ask again for a round whose update it has.
-        store.save(step.round)
+        store.save(round_.number)
         self._ranks.barrier()
         try:
             self._submit(metrics)
         except OperatorError:  # such as NaN weights, with which the optimizer's state would spoil all later rounds
-            store.remove(step.round)
+            store.remove(round_.number)
             raise
-        self._state_round = step.round
+        self._state_round = round_.number
 
-    def _warn_of_replaced_buffers(self, global_buffers: Mapping[str, Tensor]) -> None:
+    def _report_replaced_buffers(self, global_buffers: Mapping[str, Tensor]) -> None:
         """Name the constants in which sites differ, because they may come from a site's data."""
         names = []
         for name, trained in self._module.copy_statistics().items():
@@ -300,22 +298,30 @@ class FederatedLoop:
             if not own.allclose(trained, rtol=1e-3, atol=1e-4):  # aggregation rounds equal values too
                 names.append(name)
 
-        if names and self._ranks.rank == 0:
-            log.warning(
-                "the global model has replaced this site's values of the buffers %s, which training does not change. "
-                "Sites exchange all buffers; if one comes from a site's data, keep it at the site with "
-                "register_buffer(..., persistent=False)",
-                ", ".join(names),
+        if names:
+            self._notices.add(
+                "replaced-buffers",
+                f"the global model has replaced this site's values of the buffers {format_names(names)}, which "
+                f'training does not change. If one comes from a site\'s data, keep it there with local=["{names[0]}"]',
             )
 
     def _must_end(self, fraction_done: float) -> bool:
         """Report the progress, and return whether the node no longer needs this work."""
+        is_recent = time.monotonic() < self._reported_at + PROGRESS_INTERVAL_S
+        is_skipped = self._schedule.noun == "step" and fraction_done > 0 and is_recent
+
         ending = ""
-        if self._work is not None:
+        if self._work is not None and not is_skipped:
             ending = self._work.progress(fraction_done)
+            self._reported_at = time.monotonic()
         return bool(self._ranks.broadcast(ending, str))
 
+    def _send_notices(self) -> None:
+        if self._site is not None and self._work is not None:
+            self._notices.send(self._site, self._work)
+
     def _submit(self, metrics: Mapping[str, Any]) -> None:
+        self._send_notices()
         if self._work is not None:
             weights = self._module.state_dict()
             self._work.submit(
@@ -323,7 +329,27 @@ class FederatedLoop:
             )
 
 
-def _check_study(work: Work, script_epochs: int) -> None:
+NO_METRICS: Mapping[str, Any] = {}
+"""What a trainer without a validation set returns, after it has shown the global model to its callbacks."""
+
+
+def _count_validation_samples(evaluate: Evaluate | None, val_samples: int | None, notices: Notices) -> int:
+    if evaluate is not None and val_samples is None:
+        raise OperatorError("val_samples is missing: give the size of the validation set, which weights its metrics")
+
+    count = to_count("val_samples", val_samples or 0)
+    if evaluate is None and count:
+        notices.add("no-metrics", "the study has no metrics: the script gives val_samples, but no evaluate. Pass both")
+    return count
+
+
+def _digest_same(same: Mapping[str, Any] | None) -> dict[str, str]:
+    if not isinstance(same, Mapping | None):
+        raise OperatorError('same must name its values, as in same={"classes": train_set.classes}')
+    return {str(key): digest_value(f"same[{key!r}]", value) for key, value in (same or {}).items()}
+
+
+def _reject_privacy_budget(work: Work) -> None:
     if work.study["privacy"]["epsilon"] is not None:
         problem = (
             "the study has privacy.epsilon, but federate adds no noise, and restores random generators that noise may "
@@ -332,15 +358,6 @@ def _check_study(work: Work, script_epochs: int) -> None:
         work.fail(problem)
         raise OperatorError(problem)
 
-    total = study_epochs(work)
-    if total and script_epochs and total != script_epochs:
-        log.warning(
-            "the study trains %d epochs (rounds.last times training.epochs), and the script asks for %d. The study "
-            "decides; if the script's schedule depends on its number, make the two equal",
-            total,
-            script_epochs,
-        )
-
 
 def _format_metrics(metrics: Mapping[str, float | None]) -> str:
     parts = []
@@ -348,7 +365,3 @@ def _format_metrics(metrics: Mapping[str, float | None]) -> str:
         text = "not finite" if value is None else f"{value:.4g}"
         parts.append(f"{name} {text}")
     return ", ".join(parts)
-
-
-def _print(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)  # noqa: T201 - a script has usually not configured logging

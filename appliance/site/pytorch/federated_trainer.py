@@ -1,17 +1,26 @@
 """``federate_trainer``: the loop of ``federate``, driven by a callback of Lightning's or Hugging Face's trainer."""
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from appliance.common.errors import OperatorError
-from appliance.site.pytorch.federated_loop import find_membership
+from appliance.common.layer_patterns import LayerPatterns
+from appliance.site.pytorch.federated_loop import ScriptArguments
 from appliance.site.pytorch.hugging_face_callback import HuggingFaceHooks
 from appliance.site.pytorch.lightning_callback import LightningHooks
-from appliance.site.pytorch.trainer_epochs import TrainerEpochs
+from appliance.site.pytorch.membership import find_membership
+from appliance.site.pytorch.trainer_rounds import TrainerRounds
 
-_LIGHTNING_PACKAGES = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
+LOWEST_VERSIONS = {"lightning": "2.0", "pytorch_lightning": "2.0", "transformers": "4.49"}
+"""The libraries, by their top-level package. The callbacks use private names, which earlier versions lack."""
+_CALLBACK_BASES = {
+    "lightning": ("lightning.pytorch", "Callback"),
+    "pytorch_lightning": ("pytorch_lightning", "Callback"),
+    "transformers": ("transformers", "TrainerCallback"),
+}
 """Lightning has two distributions, and a trainer accepts only the callbacks of its own."""
 
 
@@ -19,8 +28,10 @@ def federate_trainer(
     trainer: Any,
     *,
     train_samples: int,
-    val_samples: int,
+    val_samples: int | None = None,
     keep: Sequence[Any] = (),
+    local: LayerPatterns = (),
+    same: Mapping[str, Any] | None = None,
     site: Path | str | None = None,
     study: str | None = None,
 ) -> None:
@@ -29,30 +40,47 @@ def federate_trainer(
         federate_trainer(trainer, train_samples=len(train_set), val_samples=len(val_set))
         trainer.fit(model, train_loader, val_loader)
 
-    The trainer gets the study's number of epochs, so its schedule spans the study. Its optimizer, scheduler and
-    gradient scaler survive a restart, like any further objects in ``keep``. Outside a study, the trainer is unchanged.
-    The other arguments are those of ``federate``.
+    The trainer gets the study's number of epochs, or divides its ``max_steps`` by the study's rounds, so its schedule
+    spans the study. It validates and saves only global models. Its optimizer, scheduler and gradient scaler survive a
+    restart, like any further objects in ``keep``. Outside a study, the trainer is unchanged. The other arguments are
+    those of ``federate``.
 
     Raises OperatorError.
     """
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
-    lightning = next((module for name, module in _LIGHTNING_PACKAGES.items() if name in packages), None)
-    if lightning is None and "transformers" not in packages:
+    library = next((name for name in LOWEST_VERSIONS if name in packages), None)
+    if library is None:
         raise OperatorError(f"{type(trainer).__name__} is no Trainer of Lightning or Hugging Face; use federate")
 
     membership = find_membership(site, study)
     if membership is None:
         return
+    _require_version(library)
 
-    epochs = TrainerEpochs(membership, train_samples=train_samples, val_samples=val_samples, keep=keep)
-    if lightning is not None:
-        callback_class = _combine(LightningHooks, import_module(lightning).Callback)
-        trainer.callbacks.insert(0, callback_class(epochs))  # the other callbacks' epochs begin with the global model
-    else:
-        callback_class = _combine(HuggingFaceHooks, import_module("transformers").TrainerCallback)
-        trainer.add_callback(callback_class(trainer, epochs))
+    arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
+    rounds = TrainerRounds(membership, arguments)
+    callback = _new_callback(library)
+    callback.attach(trainer, rounds)
 
 
-def _combine(hooks: type, library_callback: type) -> type:
-    """Return a callback class. Its base is chosen this late, because a site has at most one of the libraries."""
-    return type("FederatedCallback", (hooks, library_callback), {})
+def _require_version(library: str) -> None:
+    installed = import_module(library).__version__
+    lowest = LOWEST_VERSIONS[library]
+    if _release(installed) < _release(lowest):
+        raise OperatorError(f"federate_trainer needs {library} {lowest} or later, and this site has {installed}")
+
+
+def _release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def _new_callback(library: str) -> Any:
+    """Return a callback. Its base class is chosen this late, because a site has at most one of the libraries."""
+    module, base = _CALLBACK_BASES[library]
+    hooks = HuggingFaceHooks if library == "transformers" else LightningHooks
+
+    def reduce(callback: object) -> tuple[Any, ...]:  # Lightning's ddp_spawn pickles the trainer
+        return _new_callback, (library,), vars(callback)
+
+    callback_class = type("FederatedCallback", (hooks, getattr(import_module(module), base)), {"__reduce__": reduce})
+    return callback_class()

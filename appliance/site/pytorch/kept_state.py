@@ -3,13 +3,14 @@
 import contextlib
 import random
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
@@ -19,16 +20,19 @@ from appliance.system.own_files import find_own_files
 
 _MAGIC = b"p2pfl-node kept state 1\n"
 _FILE_PREFIX = "round-"
+_NAMED_KEY = "named"
+"""The named objects' states are stored among those of the generators, where release 0.7 ignores them."""
 
 
 class KeptObjects:
     """Objects with a state dict, dictionaries and ``torch.Generator``s. None stands for an unused object."""
 
-    def __init__(self, objects: Iterable[Any]) -> None:
-        """Raises OperatorError if an object's state can't be stored."""
+    def __init__(self, objects: Iterable[Any], named: Mapping[str, Any] | None = None) -> None:
+        """``named`` has the loop's own objects. Raises OperatorError if an object's state can't be stored."""
         if not isinstance(objects, list | tuple):
             raise OperatorError("keep must be a list, such as keep=[optimizer, scheduler]")
         self._objects = list(objects)
+        self._named = named or {}
 
         for index, each in enumerate(self._objects):
             has_state_dict = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
@@ -37,15 +41,30 @@ class KeptObjects:
                     f"keep[{index}] is a {type(each).__name__}, which lacks state_dict or load_state_dict; list the "
                     "module or the dictionary that holds its state"
                 )
-        encode_state(self._states())
+        encode_state([_state_of(each) for each in self._objects])
 
     @property
     def is_empty(self) -> bool:
         return all(each is None for each in self._objects)
 
+    @property
+    def may_have_schedule(self) -> bool:
+        """Whether an object is a scheduler, or a dictionary that may hold a learning rate."""
+        return any(isinstance(each, dict | LRScheduler) or "Schedul" in type(each).__name__ for each in self._objects)
+
     def encode(self) -> list[bytes | memoryview]:
         """Return the parts of the objects' states, followed by that of the global generators."""
-        return encode_state([*self._states(), _random_state()])
+        states = [_state_of(each) for each in self._objects]
+        named = {name: _state_of(each) for name, each in self._named.items()}
+        return encode_state([*states, {**random_state(), _NAMED_KEY: named}])
+
+    @contextlib.contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Undo the block's changes to the objects. It copies their state, so call it before optimizers have any."""
+        before = b"".join(self.encode())
+        yield
+        if b"".join(self.encode()) != before:
+            self.load(self.decode(memoryview(before)))
 
     def decode(self, content: memoryview) -> Any:
         """Return the states for ``load``. Optimizers first release those that it replaces, which are large."""
@@ -57,29 +76,32 @@ class KeptObjects:
 
     def load(self, states: list[Any]) -> None:
         """Reverse ``encode``, given the decoded states."""
-        *object_states, random_state = states
+        *object_states, own_state = states
         if len(object_states) != len(self._objects):
             raise ValueError(f"it has {len(object_states)} objects, and keep has {len(self._objects)}")
 
         for each, state in zip(self._objects, object_states, strict=True):
-            if isinstance(each, torch.Generator):
-                each.set_state(state)
-            elif isinstance(each, dict):
-                _load_dictionary(each, state, loaded=set())
-            elif each is not None:
-                each.load_state_dict(state)
-        _set_random_state(random_state)
+            _load_state(each, state)
+        for name, state in own_state.get(_NAMED_KEY, {}).items():
+            _load_state(self._named[name], state)
+        set_random_state(own_state)
 
-    def _states(self) -> list[Any]:
-        states: list[Any] = []
-        for each in self._objects:
-            if isinstance(each, dict | None):
-                states.append(each)
-            elif isinstance(each, torch.Generator):
-                states.append(each.get_state())
-            else:
-                states.append(each.state_dict())
-        return states
+
+def _state_of(kept: Any) -> Any:
+    if isinstance(kept, dict | None):
+        return kept
+    if isinstance(kept, torch.Generator):
+        return kept.get_state()
+    return kept.state_dict()
+
+
+def _load_state(kept: Any, state: Any) -> None:
+    if isinstance(kept, torch.Generator):
+        kept.set_state(state)
+    elif isinstance(kept, dict):
+        _load_dictionary(kept, state, loaded=set())
+    elif kept is not None:
+        kept.load_state_dict(state)
 
 
 def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any], loaded: set[int]) -> None:
@@ -115,8 +137,7 @@ class KeptStateStore:
         self._objects = objects
 
     def rounds(self) -> set[int]:
-        paths = find_own_files(self.directory, _FILE_PREFIX + "[0-9]+")
-        return {int(path.name.removeprefix(_FILE_PREFIX)) for path in paths}
+        return saved_rounds(self.directory)
 
     def save(self, round_: int) -> None:
         prepare_directory(self.directory)
@@ -151,22 +172,27 @@ class KeptStateStore:
         return self.directory / f"{_FILE_PREFIX}{round_}"
 
 
+def saved_rounds(directory: Path) -> set[int]:
+    paths = find_own_files(directory, _FILE_PREFIX + "[0-9]+")
+    return {int(path.name.removeprefix(_FILE_PREFIX)) for path in paths}
+
+
 @contextlib.contextmanager
-def forked_random_state() -> Iterator[None]:
+def forked_random_state(*, has_cuda: bool = True) -> Iterator[None]:
     """Undo the block's draws from the global generators."""
-    state = _random_state()
+    state = random_state(has_cuda=has_cuda)
     yield
-    _set_random_state(state)
+    set_random_state(state)
 
 
-def _random_state() -> dict[str, Any]:
+def random_state(*, has_cuda: bool = True) -> dict[str, Any]:
     cuda = []
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if has_cuda and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         cuda = torch.cuda.get_rng_state_all()
     return {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state(), "cuda": cuda}
 
 
-def _set_random_state(state: dict[str, Any]) -> None:
+def set_random_state(state: dict[str, Any]) -> None:
     random.setstate(state["python"])
     np.random.set_state(state["numpy"])
     torch.set_rng_state(state["torch"])

@@ -1,86 +1,279 @@
-"""The hooks of a Lightning callback that takes the trainer's epochs from a study."""
+"""The hooks of a Lightning callback that takes the trainer's epochs or steps from a study.
+
+One epoch of the trainer's loop is one of the study's epochs or, with ``max_steps``, the steps of one round.
+"""
 
 import functools
+import math
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from appliance.common.errors import OperatorError
-from appliance.site.pytorch.trainer_epochs import TrainerEpochs
+from appliance.site.pytorch.batch_stream import BatchStream, set_epoch
+from appliance.site.pytorch.federated_loop import NO_METRICS
+from appliance.site.pytorch.trainer_rounds import TrainerRounds
+
+_BEST_FIELDS = ("best_model_score", "best_model_path", "best_k_models", "kth_best_model_path", "kth_value")
+
+
+class _BestCheckpoints:
+    """The best models of the trainer's ``ModelCheckpoint``s, as an object to keep.
+
+    Their own state dict would be ignored in another directory, and a logger chooses a new one at each start.
+    """
+
+    def __init__(self, callbacks: Sequence[Any]) -> None:
+        self._callbacks = callbacks
+
+    def state_dict(self) -> dict[str, list[dict[str, Any]]]:
+        return {"best": [{name: getattr(each, name) for name in _BEST_FIELDS} for each in self._callbacks]}
+
+    def load_state_dict(self, state: dict[str, list[dict[str, Any]]]) -> None:
+        for callback, best in zip(self._callbacks, state["best"], strict=True):
+            # An interrupted round may have replaced the best checkpoint. Its repetition saves the new one again.
+            if not best["best_model_path"] or Path(best["best_model_path"]).exists():
+                vars(callback).update(best)
+
+
+class _RoundBatches:
+    """Stands in for the loader of a trainer that counts steps.
+
+    Attributes:
+        last_step: the trainer's ``global_step`` at which the round ends.
+        length: the most batches in one epoch of the trainer.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        combined = trainer.fit_loop._combined_loader
+        self.stream = BatchStream(combined, combined.flattened)
+        self.last_step = 0
+        self.length = 1
+        self._trainer = trainer
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __iter__(self) -> Iterator[Any]:
+        while self._trainer.global_step < self.last_step:
+            batch, _, _ = self.stream.next_batch()
+            yield batch
 
 
 class LightningHooks:
-    def __init__(self, epochs: TrainerEpochs) -> None:
-        self._epochs = epochs
+    def attach(self, trainer: Any, rounds: TrainerRounds) -> None:
+        self._rounds = rounds
+        self._batches: _RoundBatches | None = None
+        self._first_step = 0
+        self._progress = {"epoch": -1, "passes": 0}
+        """The trainer's latest finished epoch, and the passes over the data for which its schedulers have stepped."""
+        trainer.callbacks.insert(0, self)  # the other callbacks' epochs begin with the global model
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:
         if stage != "fit":
             return
-        if trainer.max_steps != -1:
-            raise OperatorError("a study's rounds consist of epochs: give the Trainer max_epochs instead of max_steps")
-        trainer.fit_loop.max_epochs = self._epochs.plan(max(trainer.max_epochs, 1))
+
+        for callback in trainer.early_stopping_callbacks:
+            trainer.callbacks.remove(callback)
+            self._rounds.disable_early_stopping()
+
+        self._max_steps = trainer.max_steps
+        if self._max_steps == -1:
+            self._own_epochs = max(trainer.max_epochs or 1, 1)
+            trainer.fit_loop.max_epochs = self._rounds.plan_epochs(range(self._own_epochs))
+
+    def on_load_checkpoint(self, trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
+        """Take only the starting point from a checkpoint's progress. After a restart, the kept state replaces it."""
+        if trainer.state.fn != "fit":
+            return
+
+        self._first_step = checkpoint.get("global_step", 0)
+        first_epoch = checkpoint.get("epoch", 0)
+        if loops := checkpoint.pop("loops", None):
+            first_epoch = loops["fit_loop"]["epoch_progress"]["current"]["started"]
+        if self._max_steps == -1:
+            trainer.fit_loop.max_epochs = self._rounds.plan_epochs(range(first_epoch, self._own_epochs))
+
+        checkpoint["epoch"] = 0
+        checkpoint["global_step"] = 0
+        for callback in _model_checkpoints(trainer):  # their best model may not be from this study
+            checkpoint.get("callbacks", {}).pop(callback.state_key, None)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         epoch_loop = trainer.fit_loop.epoch_loop
+        automatic_steps = epoch_loop.automatic_optimization.optim_progress
+        manual_steps = epoch_loop.manual_optimization.optim_step_progress
+        counted = automatic_steps.optimizer.step if module.automatic_optimization else manual_steps
+        counted.total.completed = self._first_step  # trainer.global_step
+
+        # Lightning would validate and save this site's own model.
+        self._has_validation_set = trainer.enable_validation
+        self._limit_val_batches = trainer.limit_val_batches
+        trainer.limit_val_batches = 0
+        for callback in _model_checkpoints(trainer):
+            _save_only_after_validation(callback)
+
+        trainer_state = {
+            "progress": self._progress,
+            "best": _BestCheckpoints(_model_checkpoints(trainer)),
+            "metrics": trainer.callback_metrics,  # a checkpoint may monitor one of the last epoch
+        }
+        if self._max_steps != -1:
+            trainer_state["stream"] = self._count_steps(trainer, module).stream
+
         objects = [
             *trainer.optimizers,
             *(config.scheduler for config in trainer.lr_scheduler_configs),
             trainer.precision_plugin,  # the gradient scaler
-            epoch_loop.automatic_optimization.optim_progress,  # trainer.global_step
-            epoch_loop.manual_optimization.optim_step_progress,
+            automatic_steps,
+            manual_steps,
         ]
-        self._epochs.start(module, functools.partial(_validate, trainer), objects)
+        evaluate = functools.partial(self._evaluate, trainer, module)
+        self._rounds.start(module, evaluate, objects, trainer_state, has_validation_set=self._has_validation_set)
+
+    def _count_steps(self, trainer: Any, module: Any) -> _RoundBatches:
+        """Replace the trainer's epochs with rounds. Its schedulers still take an epoch for a pass over the data."""
+        if trainer.reload_dataloaders_every_n_epochs:
+            raise OperatorError("with max_steps, remove reload_dataloaders_every_n_epochs: each epoch is one round")
+
+        pass_length = None if math.isinf(trainer.num_training_batches) else int(trainer.num_training_batches)
+        last_step = self._max_steps
+        if pass_length and module.automatic_optimization:
+            last_step = int(trainer.estimated_stepping_batches)  # max_epochs may end training first
+        self._rounds.plan_steps(range(self._first_step, last_step))
+        trainer.fit_loop.max_epochs = -1
+
+        self._pass_schedulers = []
+        for config in trainer.lr_scheduler_configs:
+            if config.interval == "epoch" and module.automatic_optimization:
+                self._pass_schedulers.append((config, config.frequency))
+                config.frequency = sys.maxsize
+
+        self._batches = _RoundBatches(trainer)
+        self._batches.stream.skip(self._first_step * trainer.accumulate_grad_batches, pass_length)
+        self._progress["passes"] = self._batches.stream.passes
+        return self._batches
 
     def on_train_epoch_start(self, trainer: Any, _module: Any) -> None:
-        """Take the next epoch. Only here has Lightning stepped all schedulers for the previous one."""
-        epoch = self._epochs.next()
-        if epoch is None:
+        """Take the next epoch or steps. Only here has Lightning stepped all schedulers for the previous epoch."""
+        fit_loop = trainer.fit_loop
+        fit_loop.epoch_loop.max_steps = self._max_steps
+        batches = self._batches
+        if batches is not None and trainer.global_step < batches.last_step:
+            return  # with manual optimization, a batch need not step
+
+        part = self._rounds.next()
+        if part is None:
             raise StopIteration  # Lightning's loop over epochs ends on it
 
-        progress = trainer.fit_loop.epoch_progress.current
-        progress.processed = epoch
-        progress.completed = epoch  # trainer.current_epoch
-        for loader in trainer.fit_loop._combined_loader.flattened:
-            _set_sampler_epoch(loader, epoch)
+        epoch = part.start if batches is None else self._progress["epoch"] + 1
+        _set_progress(trainer, ready=epoch + 1, started=epoch, completed=epoch)
+        if batches is None:
+            for loader in fit_loop._combined_loader.flattened:
+                set_epoch(loader, epoch)
+        else:
+            batches.last_step = min(trainer.global_step + len(part), part.stop)
+            batches.length = len(part) * trainer.accumulate_grad_batches
+            fit_loop.max_batches = batches.length
+            fit_loop._data_fetcher.setup(type(fit_loop._combined_loader)(batches))
 
         if epoch == 0:  # Lightning creates the first epoch's iterator only once, but that epoch may be repeated
-            iter(trainer.fit_loop._data_fetcher)
+            iter(fit_loop._data_fetcher)
+
+    def on_train_batch_start(self, trainer: Any, module: Any, *_: Any) -> None:
+        if self._batches is None or self._progress["passes"] == self._batches.stream.passes:
+            return
+
+        self._progress["passes"] += 1
+        for config, frequency in self._pass_schedulers:
+            metric = trainer.callback_metrics[config.monitor] if config.reduce_on_plateau else None
+            if self._progress["passes"] % frequency == 0:
+                module.lr_scheduler_step(config.scheduler, metric)
 
     def on_train_epoch_end(self, trainer: Any, _module: Any) -> None:
         """Keep the loop going after the last epoch, which is yet to be submitted, and may have to be repeated."""
-        progress = trainer.fit_loop.epoch_progress.current
-        progress.processed = min(progress.processed, trainer.max_epochs - 1)
+        self._progress["epoch"] = trainer.current_epoch
+        trainer.fit_loop.epoch_loop.max_steps = -1
+        if self._batches is None:
+            progress = trainer.fit_loop.epoch_progress.current
+            progress.processed = min(progress.processed, trainer.max_epochs - 1)
 
-    def on_fit_end(self, _trainer: Any, _module: Any) -> None:
-        self._epochs.finish()
+    def on_fit_end(self, trainer: Any, _module: Any) -> None:
+        self._rounds.finish()
+        self._rounds.load_global_model()  # a callback may have replaced it with an average of this site's weights
+        trainer.limit_val_batches = self._limit_val_batches
+
+    def _evaluate(self, trainer: Any, module: Any) -> Mapping[str, Any]:
+        """Validate and save the global model, as Lightning does with its own at the end of an epoch."""
+        finished = self._progress["epoch"]
+        has_trained = finished >= 0  # alone, the trainer never saves the initial model
+        if has_trained:
+            _set_progress(trainer, ready=finished + 1, started=finished + 1, completed=finished)
+
+        callbacks = trainer.callbacks
+        checkpoints = _model_checkpoints(trainer)
+        trainer.callbacks = [each for each in callbacks if not _has_base(each, "WeightAveraging")]  # it swaps weights
+        if not has_trained:
+            trainer.callbacks = [each for each in trainer.callbacks if each not in checkpoints]
+
+        metrics = NO_METRICS
+        if self._has_validation_set:
+            trainer.limit_val_batches = self._limit_val_batches
+            metrics = _validate(trainer)
+            trainer.limit_val_batches = 0
+        elif has_trained:
+            for callback in checkpoints:
+                callback.on_validation_end(trainer, module)
+        trainer.callbacks = callbacks
+        return metrics
 
 
 def _validate(trainer: Any) -> dict[str, Any]:
     """Return what the validation loop logs. ``trainer.validate`` can't run inside ``trainer.fit``."""
-    callbacks = trainer.callbacks
-    trainer.callbacks = [callback for callback in callbacks if not _swaps_weights(callback)]
+    earlier = dict(trainer.callback_metrics)
     trainer.validating = True
     results = trainer.fit_loop.epoch_loop.val_loop.run()
     trainer.training = True
-    trainer.callbacks = callbacks
 
     metrics = {}
     for loader_metrics in results:
         metrics.update(loader_metrics)
+
+    # The results lack what is logged with logger=False.
+    has_results = bool(metrics)
+    for name, value in trainer.callback_metrics.items():
+        is_new = value is not earlier.get(name) and not name.endswith("_epoch") and f"{name}_epoch" not in metrics
+        if is_new and (not has_results or name.endswith("loss")):
+            metrics.setdefault(name, value)
+
     if not metrics:
         raise OperatorError(
-            'the study needs metrics: give fit a validation loader, and call self.log("val_loss", ...) in '
-            "validation_step"
+            'validation_step logs no metric: call self.log("val_loss", ...) in it, or give fit no validation loader'
         )
     return metrics
 
 
-def _swaps_weights(callback: object) -> bool:
-    """Return whether a callback would validate the site's own average instead of the global model."""
-    return any(base.__name__ == "WeightAveraging" for base in type(callback).__mro__)
+def _set_progress(trainer: Any, *, ready: int, started: int, completed: int) -> None:
+    progress = trainer.fit_loop.epoch_progress.current
+    progress.ready = ready
+    progress.started = started
+    progress.processed = started
+    progress.completed = completed  # trainer.current_epoch
 
 
-def _set_sampler_epoch(loader: Any, epoch: int) -> None:
-    batch_sampler = getattr(loader, "batch_sampler", None)
-    for owner in (loader, batch_sampler):
-        sampler = getattr(owner, "sampler", None)
-        if sampler is not None and hasattr(sampler, "set_epoch"):
-            sampler.set_epoch(epoch)
+def _model_checkpoints(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.checkpoint_callbacks if _has_base(callback, "ModelCheckpoint")]
+
+
+def _save_only_after_validation(checkpoint: Any) -> None:
+    """Let a ``ModelCheckpoint`` save when the model is the global one. An interval in steps or time becomes a round."""
+    checkpoint._save_on_train_epoch_end = False
+    if checkpoint._every_n_train_steps or checkpoint._train_time_interval:
+        checkpoint._every_n_train_steps = 0
+        checkpoint._train_time_interval = None
+        checkpoint._every_n_epochs = 1
+
+
+def _has_base(callback: object, name: str) -> bool:
+    return any(base.__name__ == name for base in type(callback).__mro__)

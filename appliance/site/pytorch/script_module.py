@@ -11,7 +11,9 @@ from torch.nn.modules.loss import _Loss
 from torch.nn.parallel import DistributedDataParallel
 
 from appliance.common.errors import OperatorError
+from appliance.common.layer_patterns import LayerPatterns, as_list, select_tensors
 from appliance.site.float32_conversion import split_tensor
+from appliance.site.script_metadata import digest_value
 
 _COMPILED_PART = "_orig_mod."
 """What ``torch.compile`` inserts into a state dict's keys."""
@@ -25,14 +27,21 @@ class ScriptModule:
     Attributes:
         frozen: the parameters without gradients, and the buffers that float32 can't carry, such as a mask with -inf.
         statistics: the names of the other buffers.
+        local_entries: the entries of ``local``, as texts.
+        declared_keys: the state dict's keys that ``local`` selects.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, local: LayerPatterns = ()) -> None:
         """Raises OperatorError."""
         if not isinstance(module, nn.Module):
             raise OperatorError(f"federate needs a torch.nn.Module, and got a {type(module).__name__}")
         self._module = _unwrap(module)
-        self._local_keys = _find_local_keys(self._module)
+        self._patterns = as_list(local)
+        self.declared_keys = _select_keys(self._module, self._patterns)
+        self.local_entries = tuple(each if isinstance(each, str) else each.__name__ for each in self._patterns)
+        self._local_keys = _find_local_keys(self._module) | self.declared_keys
+        if self._patterns and not self.tensors():
+            raise OperatorError("local selects the whole model, so the sites have nothing to share")
 
         self.frozen: dict[str, Tensor] = {}
         self.statistics: list[str] = []
@@ -58,6 +67,18 @@ class ScriptModule:
 
     def state_dict(self) -> dict[str, Tensor]:
         return {name: tensor.detach() for name, tensor in self.tensors().items()}
+
+    def parameters(self) -> list[Tensor]:
+        return list(self._module.parameters())
+
+    def digest_labels(self) -> str:
+        """Return the digest of a Hugging Face model's ``label2id``; empty if the module has no such model."""
+        for module in self._module.modules():
+            labels = getattr(vars(module).get("config"), "label2id", None)
+            if isinstance(labels, Mapping) and labels:
+                # The library's own examples give the numbers as texts.
+                return digest_value("label2id", {str(label): str(number) for label, number in labels.items()})
+        return ""
 
     def load(self, weights: Mapping[str, Tensor]) -> None:
         """Load a global model, which may lack the frozen tensors."""
@@ -89,7 +110,7 @@ class ScriptModule:
             for module in each.modules():
                 if module is self._module or type(module) is not type(self._module):
                     continue
-                candidate = ScriptModule(module)
+                candidate = ScriptModule(module, self._patterns)
                 if _are_equal(candidate.tensors(), self.tensors()):
                     copies.append(candidate)
         return copies
@@ -124,6 +145,37 @@ class ScriptModule:
                     f"training has changed {name}, which sites don't exchange because it was frozen when the loop "
                     "began; set its requires_grad to True before the loop"
                 )
+
+
+class LocalTensors:
+    """The tensors that a script has named in ``local``, as an object to keep."""
+
+    def __init__(self, script_module: ScriptModule) -> None:
+        self._module = script_module._module
+        self._keys = script_module.declared_keys
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {key: tensor for key, tensor in self._module.state_dict().items() if key in self._keys}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        if state:
+            own = self._module.state_dict()
+            own.update(state)
+            self._module.load_state_dict(own)
+
+
+def _select_keys(root: nn.Module, patterns: LayerPatterns) -> set[str]:
+    """Return the state dict's keys that the patterns select, by the names that an export has."""
+    state = {key: value for key, value in root.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
+    tensors = {key.replace(_COMPILED_PART, ""): value for key, value in state.items()}
+
+    modules = {}
+    for path, module in root.named_modules(remove_duplicate=False):
+        plain_path = f"{path}.".replace(_COMPILED_PART, "").removesuffix(".")
+        modules[plain_path] = module  # a compiled module follows its wrapper, and replaces it
+
+    selected = select_tensors(patterns, tensors, modules, argument="local")
+    return {key for key, value in state.items() if id(value) in selected}
 
 
 def _unwrap(module: nn.Module) -> nn.Module:

@@ -11,3 +11,19 @@ def script_directory(monkeypatch, tmp_path):
     directory.mkdir()
     monkeypatch.chdir(directory)
     return directory
+
+
+@pytest.fixture
+def notices(monkeypatch):
+    """The keys of the notices that ``federate`` has sent."""
+    from appliance.site.pytorch.notices import Notices  # noqa: PLC0415 - only these tests need it
+
+    keys = set()
+    send = Notices.send
+
+    def record(self, *arguments):
+        keys.update(self._texts)
+        send(self, *arguments)
+
+    monkeypatch.setattr(Notices, "send", record)
+    return keys

@@ -16,8 +16,8 @@ from appliance.aggregation.model_description import read_description
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Privacy
-from appliance.site.order_source import SCRIPT_EPOCHS_KEY
-from appliance.site.pytorch.federated_loop import DEFAULT_CHECKPOINTS
+from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
+from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
 from p2pfl_node import federate
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.one_site_study import OneSiteStudy
@@ -137,31 +137,31 @@ def test_pause_ends_the_round_after_its_current_epoch(tmp_path):
     assert_same(script, train_plainly(3))
 
 
-def test_site_that_missed_rounds_gets_the_studys_epoch_its_own_state_and_a_warning(tmp_path, caplog):
+def test_site_that_missed_rounds_gets_the_studys_epoch_its_own_state_and_a_notice(tmp_path, notices):
     script = Script()
     with OneSiteStudy(tmp_path, [1, 4]).running() as study:
         for epoch in script.loop(4, **study.arguments):
             script.train(epoch)
 
     assert script.rates == {0: 0.1, 3: 0.05}
-    assert [record.args for record in caplog.records] == [(4, 2, 1)]
+    assert notices == {"schedule-behind"}
 
 
-@pytest.mark.parametrize(("rounds", "warnings"), [([1, 2, 3], []), ([3, 4], [(3,)])])
-def test_script_that_keeps_nothing_warns_if_it_starts_in_a_later_round(tmp_path, caplog, rounds, warnings):
+@pytest.mark.parametrize(("rounds", "expected"), [([1, 2, 3], set()), ([3, 4], {"nothing-kept"})])
+def test_script_that_keeps_nothing_warns_if_it_starts_in_a_later_round(tmp_path, notices, rounds, expected):
     with OneSiteStudy(tmp_path, rounds).running() as study:
         list(federate(nn.Linear(2, 2), lambda: {"loss": 1.0}, train_samples=20, val_samples=20, **study.arguments))
 
-    assert [record.args for record in caplog.records] == warnings
+    assert notices == expected
 
 
-@pytest.mark.parametrize(("asked", "expected", "warnings"), [(range(1, 11), [1, 2], [(2, 10)]), (None, [0, 1], [])])
-def test_study_sets_the_number_of_epochs_and_warns_of_another(tmp_path, caplog, asked, expected, warnings):
+@pytest.mark.parametrize(("asked", "expected", "warnings"), [(range(1, 11), [1, 2], {"epochs"}), (None, [0, 1], set())])
+def test_study_sets_the_number_of_epochs_and_warns_of_another(tmp_path, notices, asked, expected, warnings):
     with OneSiteStudy(tmp_path, [1, 2]).running() as study:
         epochs = list(Script().loop(asked, **study.arguments))
 
     assert epochs == expected
-    assert [record.args for record in caplog.records] == warnings
+    assert notices == warnings
 
 
 class Mixed(nn.Module):
@@ -239,7 +239,7 @@ def join_with(study, first, model, keep=()):
     return federate(model, lambda: {"loss": 1}, keep=keep, **SAMPLES, **study.arguments)
 
 
-def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(tmp_path, caplog):
+def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(tmp_path, caplog, notices):
     def build(value):
         model = nn.ModuleDict({"norm": nn.BatchNorm1d(2), "loss": nn.CrossEntropyLoss(torch.full((2,), value))})
         model.norm.running_mean.fill_(value)
@@ -254,7 +254,10 @@ def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(t
 
     assert model.loss.weight.tolist() == [2, 2]
     assert not any(b"loss.weight" in content for content in study.models.values())
-    assert [record.args for record in caplog.records] == [("mean",)]
+    assert notices == {"replaced-buffers"}
+    (warning,) = caplog.messages
+    assert 'local=["mean"]' in warning
+    assert "common" not in warning
 
 
 def test_kept_copies_of_the_model_begin_with_the_global_model(tmp_path):

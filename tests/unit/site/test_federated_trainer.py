@@ -4,6 +4,7 @@ import contextlib
 import importlib
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
@@ -112,7 +113,9 @@ class TestTrainers:
             network = train(create_trainer, 1, study)
 
         assert network.rates[:12] == train(create_trainer, 4).rates
-        assert_same(network.layers[0].weight, next(v for k, v in study.final.items() if k.endswith("0.weight")))
+        models = [safetensors.torch.load(model) for model in study.models.values()]
+        weights = [value for model in models for name, value in model.items() if name.endswith("0.weight")]
+        assert any(network.layers[0].weight.equal(weight) for weight in weights[1:])
 
     def test_restarts_and_repeated_rounds_do_not_change_the_model(self, tmp_path, create_trainer):
         with OneSiteStudy(tmp_path / "calm", [1, 2, 3]).running() as calm:
@@ -126,11 +129,6 @@ class TestTrainers:
 
         assert_same(killed.final, calm.final)
         assert_same(repeated.final, calm.final)
-
-    @pytest.mark.release
-    def test_limit_in_steps_is_refused(self, tmp_path, create_trainer):
-        with pytest.raises(OperatorError, match="max_steps"), OneSiteStudy(tmp_path, [1]).running() as study:
-            train(create_trainer, 3, study, max_steps=2)
 
 
 @pytest.mark.release
@@ -159,22 +157,3 @@ def test_metrics_are_those_of_the_global_model_despite_weight_averaging(tmp_path
             train(lightning_trainer, 1, study, callbacks=callbacks)
 
     assert losses[:3] == losses[3:]
-
-
-def test_hugging_face_counts_on_after_a_restart_and_ignores_the_step_after_the_end(tmp_path, script_directory):
-    trainers = []
-
-    def create_trainer(network, epochs):
-        trainer, fit = hugging_face_trainer(network, epochs, "steps", eval_steps=1, save_steps=1)
-        trainers.append(trainer)
-        return trainer, fit
-
-    with OneSiteStudy(tmp_path, [1, 2]).running() as study:
-        with pytest.raises(KilledError):
-            train(create_trainer, 2, study, fatal_step=3)
-        train(create_trainer, 2, study)
-
-    evaluations = [entry for entry in trainers[-1].state.log_history if "eval_loss" in entry]
-    epochs = {entry["step"]: entry["epoch"] for entry in evaluations if entry["step"] > 3}
-    assert epochs == pytest.approx({4: 4 / 3, 5: 5 / 3, 6: 2})
-    assert max(path.name for path in script_directory.glob("output/checkpoint-*")) == "checkpoint-6"

@@ -1,0 +1,84 @@
+"""The study that a script joins, and what its loop needs to know about a work."""
+
+import os
+from pathlib import Path
+
+from msgspec import Struct
+
+from appliance.aggregation.serialization import read_metadata
+from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
+from appliance.site.client import SITE_VARIABLE
+from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
+from appliance.site.order_source import STUDY_VARIABLE
+from appliance.site.pytorch.notices import print_line
+from appliance.site.pytorch.ranks import Ranks
+from appliance.site.script_metadata import ScriptMetadata
+from appliance.site.work import Work
+
+DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"
+
+
+class Membership(Struct, frozen=True):
+    """The site socket and the study that a script joins, and the directory of the script's kept state."""
+
+    socket: Path
+    study: str
+    checkpoints: Path
+
+    def state_directory(self, round_: "Round", ranks: Ranks) -> Path:
+        return self.checkpoints / f"{self.study}-{round_.run}-{ranks.rank}-of-{ranks.size}"
+
+
+def find_membership(site: Path | str | None, study: str | None) -> Membership | None:
+    """Return what the arguments or the environment declare. If they name no site, say so and return None."""
+    socket = site or os.environ.get(SITE_VARIABLE)
+    started_study, _, _ = os.environ.get(STUDY_VARIABLE, "").partition("@")
+    name = started_study or study
+
+    if not socket:
+        if os.environ.get("RANK", "0") == "0":
+            print_line("This run trains alone: no study started it, and no site is given.")
+        return None
+    if not name:
+        raise OperatorError(f"name the study to join at {socket}: set {STUDY_VARIABLE}, or pass study= to federate")
+
+    checkpoints = Path(os.environ.get(CHECKPOINTS_VARIABLE) or DEFAULT_CHECKPOINTS)
+    return Membership(socket=Path(socket).absolute(), study=name, checkpoints=checkpoints.absolute())
+
+
+class Round(Struct, frozen=True, kw_only=True):
+    """What rank 0 tells the other ranks about a work.
+
+    Attributes:
+        run: tells this run of the study at this site from all others.
+        number: ``Work.study_round``.
+        trains: whether the work is more than an evaluation.
+        is_preliminary: whether the work precedes the training rounds, and not every site may get it.
+        epochs, last: the study's ``training.epochs`` and ``rounds.last``.
+        script: the starting site's script; None while this site has yet to build the initial model.
+    """
+
+    run: str
+    number: int
+    trains: bool
+    is_preliminary: bool
+    epochs: int
+    last: int | None
+    script: ScriptMetadata | None
+
+    @classmethod
+    def of_work(cls, work: Work) -> "Round":
+        script = None
+        if work.kind != INITIAL_MODEL:
+            script = ScriptMetadata.decode(read_metadata(work._read_base()))
+
+        return cls(
+            run=f"{work.site}-{work.order['started_at']}",
+            number=work.study_round,
+            trains=bool(work.epochs),
+            is_preliminary=work.kind in (INITIAL_MODEL, STATISTICS_ROUND),
+            epochs=work.study["training"]["epochs"],
+            last=work.study["rounds"]["last"],
+            script=script,
+        )

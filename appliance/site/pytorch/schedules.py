@@ -1,0 +1,134 @@
+"""How a study's rounds divide a script's epochs or steps.
+
+A script that resumes from its own checkpoint passes a later range after a restart. Neither schedule follows that range.
+"""
+
+from itertools import pairwise
+
+from appliance.common.errors import OperatorError
+from appliance.site.pytorch.membership import Round
+from appliance.site.pytorch.notices import Notices
+from appliance.site.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
+
+
+class EpochSchedule:
+    """The study sets the number of epochs, and its starting site the number of the first one."""
+
+    noun = "epoch"
+
+    def __init__(self, epochs: range | None) -> None:
+        """None stands for a script that has no number of epochs."""
+        self._own = range(0) if epochs is None else epochs
+        self._has_count = epochs is not None
+        self.kept: dict[str, int] = {}
+
+    def describe(self) -> ScriptMetadata:
+        return ScriptMetadata(epochs=len(self._own), first_epoch=self._own.start)
+
+    def divide_alone(self) -> list[range]:
+        """Return the parts of a run outside a study. An evaluation follows each."""
+        epochs = self._own if self._has_count else range(1)
+        return [range(epoch, epoch + 1) for epoch in epochs]
+
+    def of_study(self, round_: Round) -> range:
+        """Return the epochs of all rounds. A study without a last round has as many as its starting site's script."""
+        if round_.last is not None:
+            return self._number(round_, range(round_.last * round_.epochs))
+        return self._number(round_, range((round_.script or self.describe()).epochs))
+
+    def of_round(self, round_: Round) -> range:
+        done = (round_.number - 1) * round_.epochs
+        return self._number(round_, range(done, done + round_.epochs))
+
+    def check(self, round_: Round, notices: Notices) -> None:
+        """Compare the script with the study, before the script has trained in it."""
+        epochs = self.of_study(round_)
+        own = self._own
+        if own.start != epochs.start:
+            notices.add(
+                "first-epoch",
+                f"the study begins with epoch {epochs.start}, and this site's script with epoch {own.start}, so its "
+                "schedule differs from the starting site's. Start all sites from the same checkpoint, or from none",
+            )
+        elif self._has_count and round_.last is not None and len(epochs) != len(own):
+            notices.add(
+                "epochs",
+                f"the study trains {len(epochs)} epochs (rounds.last times training.epochs), and the script asks for "
+                f"{len(own)}, from epoch {own.start} on. The study decides; if the script's schedule depends on its "
+                "number, make the two equal",
+            )
+
+    def summarize(self, _: Round) -> str:
+        return ""
+
+    def _number(self, round_: Round, positions: range) -> range:
+        first = self._first_epoch(round_.script or self.describe())
+        step = self._own.step
+        return range(first + positions.start * step, first + positions.stop * step, step)
+
+    def _first_epoch(self, script: ScriptMetadata) -> int:
+        if script.first_epoch is not None:
+            return script.first_epoch
+
+        # Release 0.7 records only the number of epochs. A resumed range is shorter, and has the same end.
+        resumed_epochs = max(0, script.epochs - len(self._own))
+        has_resumed = self._own.start >= resumed_epochs * self._own.step
+        return self._own.start - resumed_epochs * self._own.step if has_resumed else self._own.start
+
+
+class StepSchedule:
+    """Each site divides its own steps by the study's rounds.
+
+    Attributes:
+        kept: the range of the script's first start.
+    """
+
+    noun = "step"
+
+    def __init__(self, steps: range) -> None:
+        self.kept = {"start": steps.start, "stop": steps.stop, "step": steps.step}
+
+    @property
+    def steps(self) -> range:
+        return range(self.kept["start"], self.kept["stop"], self.kept["step"])
+
+    def describe(self) -> ScriptMetadata:
+        return ScriptMetadata(counts_steps=True)
+
+    def divide_alone(self) -> list[range]:
+        return [part for part in self._divide(DEFAULT_STEP_ROUNDS) if part]
+
+    def of_round(self, round_: Round) -> range:
+        return self._divide(self._count_rounds(round_))[round_.number - 1]
+
+    def check(self, round_: Round, notices: Notices) -> None:
+        """Raises OperatorError."""
+        if round_.last is not None:  # ``simulate`` asks for the initial model before it chooses the rounds
+            self._count_rounds(round_)
+        if round_.epochs != 1:
+            notices.add("epochs", "training.epochs has no effect on a script that counts steps; remove it")
+
+    def summarize(self, round_: Round) -> str:
+        rounds = self._count_rounds(round_)
+        steps = len(self.steps)
+        fewest, remainder = divmod(steps, rounds)
+        each = f"{fewest} or {fewest + 1}" if remainder else f"{fewest}"
+        return f"This site trains {steps} steps in {rounds} rounds: {each} in each round."
+
+    def _count_rounds(self, round_: Round) -> int:
+        if round_.last is None:
+            raise OperatorError("the script counts steps, so its study needs a number of rounds: set rounds.last")
+        if len(self.steps) < round_.last:
+            raise OperatorError(
+                f"the script has {len(self.steps)} steps to train, too few for {round_.last} rounds; train more "
+                "steps, or choose fewer rounds with --rounds or rounds.last"
+            )
+        return round_.last
+
+    def _divide(self, parts: int) -> list[range]:
+        steps = self.steps
+        edges = [part * len(steps) // parts for part in range(parts + 1)]
+        return [steps[start:stop] for start, stop in pairwise(edges)]
+
+
+Schedule = EpochSchedule | StepSchedule

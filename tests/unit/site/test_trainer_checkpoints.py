@@ -1,0 +1,296 @@
+"""``federate_trainer`` with steps, checkpoints and callbacks. Here, each global model is half of the site's update."""
+
+import contextlib
+import importlib
+import pickle
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau, StepLR
+from torch.utils.data import DataLoader, IterableDataset
+
+from appliance.common.errors import OperatorError
+from appliance.site.pytorch.federated_trainer import LOWEST_VERSIONS
+from p2pfl_node import declare_operators, federate_trainer
+from tests.unit.site.one_site_study import OneSiteStudy
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory"), pytest.mark.filterwarnings("ignore")]
+
+ROWS = [{"inputs": torch.tensor([float(number), 1.0]), "labels": torch.zeros(1)} for number in range(12)]
+
+
+class KilledError(Exception):
+    pass
+
+
+class HalvingStudy(OneSiteStudy):
+    def _ask(self, kind, round_, base):
+        weights = super()._ask(kind, round_, base)
+        if kind != "train":
+            return weights
+        return safetensors.torch.save({name: each / 2 for name, each in safetensors.torch.load(weights).items()})
+
+    def weight(self, version):
+        return safetensors.torch.load(self.models[version])["layer.weight"]
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(random.sample(ROWS, len(ROWS)))
+
+
+class Script:
+    """Records each step's rows and rate, and each validated model. The validation loss is lowest for ``best``."""
+
+    def __init__(self, *, fatal_step=None, create_scheduler=None, validates=True, is_streamed=False, best=None):
+        declare_operators()
+        torch.manual_seed(0)
+        self.fatal_step = fatal_step
+        self.create_scheduler = create_scheduler or (lambda optimizer, steps: OneCycleLR(optimizer, 1e-3, steps))
+        self.validation_rows = ROWS[:4] if validates else None
+        self.training_rows = Stream() if is_streamed else ROWS
+        self.best = best
+        self.rows, self.rates, self.validated = [], [], []
+
+    def compute_loss(self, module, inputs, labels):
+        if not module.training:
+            self.validated.append(module.layer.weight.detach().clone())
+            return torch.ones(()) if self.best is None else (module.layer.weight - self.best).abs().sum()
+        if len(self.rates) == self.fatal_step:
+            raise KilledError
+        self.rows += inputs[:, 0].int().tolist()
+        self.rates.append(self.optimizer.param_groups[0]["lr"])
+        return nn.functional.mse_loss(module.layer(nn.functional.dropout(inputs)), labels)
+
+    def join(self, study):
+        val_samples = self.validation_rows and 12
+        federate_trainer(self.trainer, train_samples=12, val_samples=val_samples, **(study.arguments if study else {}))
+
+
+class Lightning(Script):
+    def run(self, study, *, epochs=None, steps=-1, checkpoint=None, stops_early=False, interval="step"):
+        lightning = importlib.import_module("lightning.pytorch")
+        script = self
+
+        class Module(lightning.LightningModule):
+            def training_step(self, batch, _):
+                return script.compute_loss(self, **batch)
+
+            def validation_step(self, batch, _):
+                self.log("val_loss", script.compute_loss(self, **batch), logger=False)
+
+            def configure_optimizers(self):
+                script.optimizer = torch.optim.SGD(self.parameters(), 1e-3, momentum=0.9)
+                scheduler = script.create_scheduler(script.optimizer, self.trainer.estimated_stepping_batches)
+                config = {"scheduler": scheduler, "interval": interval, "monitor": "val_loss"}
+                return {"optimizer": script.optimizer, "lr_scheduler": config}
+
+        self.module = Module()
+        self.module.layer = nn.Linear(2, 1)
+        monitor = self.validation_rows and "val_loss"
+        callbacks = [
+            lightning.callbacks.ModelCheckpoint("best", monitor=monitor),
+            lightning.callbacks.ModelCheckpoint("output", every_n_train_steps=1, save_top_k=-1),
+        ]
+        if stops_early:
+            callbacks.append(lightning.callbacks.EarlyStopping("val_loss", patience=1))
+        self.trainer = lightning.Trainer(
+            max_epochs=epochs, max_steps=steps, callbacks=callbacks, logger=False, num_sanity_val_steps=0
+        )
+        self.join(study)
+        training = DataLoader(self.training_rows, 4, shuffle=self.training_rows is ROWS)
+        validation = self.validation_rows and DataLoader(self.validation_rows, 4)
+        self.trainer.fit(self.module, training, validation, ckpt_path=checkpoint)
+        return self
+
+    @staticmethod
+    def checkpoints():
+        return sorted(Path("output").glob("*.ckpt"), key=lambda path: path.stat().st_mtime_ns)
+
+    @staticmethod
+    def read_weight(path):
+        return torch.load(path, weights_only=False)["state_dict"]["layer.weight"]
+
+    def best_weight(self):
+        return self.read_weight(self.trainer.checkpoint_callback.best_model_path)
+
+
+class HuggingFace(Script):
+    def run(self, study, *, epochs=3, steps=-1, checkpoint=None, stops_early=False, interval="step"):
+        transformers = importlib.import_module("transformers")
+        script = self
+
+        class Module(nn.Module):
+            def forward(self, inputs, labels):
+                return {"loss": script.compute_loss(self, inputs, labels)}
+
+        class Trainer(transformers.Trainer):
+            def create_scheduler(self, num_training_steps, optimizer=None):
+                self.lr_scheduler = script.create_scheduler(script.optimizer, num_training_steps)
+                return self.lr_scheduler
+
+        self.module = Module()
+        self.module.layer = nn.Linear(2, 1)
+        self.optimizer = torch.optim.SGD(self.module.parameters(), 1e-3, momentum=0.9)
+        selection = {}
+        if self.validation_rows:
+            selection = {"eval_strategy": "steps", "eval_steps": 1, "metric_for_best_model": "loss"}
+        arguments = transformers.TrainingArguments(
+            "output",
+            num_train_epochs=epochs,
+            max_steps=steps,
+            per_device_train_batch_size=4,
+            save_steps=1,
+            load_best_model_at_end=self.best is not None,
+            report_to="none",
+            **selection,
+        )
+        self.trainer = Trainer(
+            self.module,
+            arguments,
+            train_dataset=self.training_rows,
+            eval_dataset=self.validation_rows,
+            optimizers=(self.optimizer, None),
+            callbacks=[transformers.EarlyStoppingCallback()] if stops_early else [],
+        )
+        self.join(study)
+        self.trainer.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+        return self
+
+    @staticmethod
+    def checkpoints():
+        return sorted(Path("output").glob("checkpoint-*"), key=lambda path: int(path.name.partition("-")[2]))
+
+    @staticmethod
+    def read_weight(path):
+        return safetensors.torch.load_file(path / "model.safetensors")["layer.weight"]
+
+    def best_weight(self):
+        return self.module.layer.weight.detach()
+
+
+@pytest.fixture(params=[Lightning, HuggingFace])
+def library(request):
+    return request.param
+
+
+def play(directory, rounds):
+    for name in ("output", "best"):
+        shutil.rmtree(name, ignore_errors=True)
+    return HalvingStudy(directory, rounds).running()
+
+
+def run_with_restarts(library, study, fatal_steps, options, first_checkpoint=None, **length):
+    """Run a script that resumes from its latest checkpoint, and return its last start."""
+    for fatal_step in (*fatal_steps, None):
+        script = library(fatal_step=fatal_step, **options)
+        checkpoint = [first_checkpoint, *library.checkpoints()][-1]
+        with contextlib.suppress(KilledError):
+            script.run(study, checkpoint=checkpoint, **length)
+    return script
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("length", "options"),
+    [({"epochs": 3}, {}), ({"steps": 11}, {}), ({"steps": 11}, {"is_streamed": True, "validates": False})],
+    ids=["epochs", "steps", "streamed"],
+)
+def test_trainer_that_resumes_itself_gets_the_uninterrupted_model(tmp_path, library, notices, length, options):
+    with play(tmp_path / "calm", [1, 2, 3]) as calm:
+        script = library(**options).run(calm, **length)
+    with play(tmp_path / "killed", [1, 1, 2, 3, 3]) as killed:
+        run_with_restarts(library, killed, (2, 7, 5), options, **length)
+
+    assert_same(killed.final, calm.final)
+    assert_same(script.module.layer.weight.detach(), calm.weight(3))
+    assert script.rates == library(**options).run(None, **length).rates
+    passes = [script.rows[start : start + 12] for start in (0, 12, 24)]
+    assert all(sorted(rows) == list(range(12)) for rows in passes)
+    assert passes[0] != passes[1]
+    assert not notices
+
+
+@pytest.mark.parametrize("length", [{"epochs": 4}, {"steps": 12}], ids=["epochs", "steps"])
+def test_study_continues_an_earlier_runs_checkpoint(tmp_path, library, notices, length):
+    alone = library().run(None, **length)
+    earlier = shutil.move(library.checkpoints()[5], tmp_path)
+
+    with play(tmp_path / "calm", [1, 2]) as calm:
+        script = library().run(calm, checkpoint=earlier, **length)
+    with play(tmp_path / "killed", [1, 2]) as killed:
+        run_with_restarts(library, killed, (1, 4), {}, earlier, **length)
+
+    assert script.rates == alone.rates[6:]
+    assert_same(calm.weight(0), library.read_weight(Path(earlier)))
+    assert_same(killed.final, calm.final)
+    assert not notices
+
+
+def test_trainer_validates_and_saves_only_global_models_and_keeps_the_best(tmp_path, library, notices):
+    with play(tmp_path / "first", [1, 2, 3, 4]) as first:
+        script = library().run(first, epochs=4, stops_early=True)
+    models = [first.weight(version) for version in range(5)]
+    assert_same(script.validated, [models[0], *models])
+    assert_same([library.read_weight(path) for path in library.checkpoints()], models[1:])
+    assert notices == {"early-stopping"}
+
+    with play(tmp_path / "second", [1, 2, 3, 4]) as second:
+        with contextlib.suppress(KilledError):
+            library(best=models[2], fatal_step=10).run(second, epochs=4)
+        script = library(best=models[2]).run(second, epochs=4)
+    assert_same(script.best_weight(), models[2])
+
+
+def test_plateau_scheduler_follows_the_global_model_through_restarts(tmp_path, library):
+    options = {"create_scheduler": lambda optimizer, _: ReduceLROnPlateau(optimizer, factor=0.5, patience=0)}
+    with play(tmp_path / "calm", [1, 2, 3, 4]) as calm:
+        script = library(**options).run(calm, epochs=4, interval="epoch")
+    with play(tmp_path / "killed", [1, 2, 2, 3, 4]) as killed:
+        run_with_restarts(library, killed, (1, 4, 7), options, epochs=4, interval="epoch")
+
+    assert script.rates[::3] == pytest.approx([1e-3, 1e-3, 5e-4, 2.5e-4])
+    assert_same(killed.final, calm.final)
+
+
+def test_lightning_with_steps_takes_a_pass_over_the_data_for_a_schedulers_epoch(tmp_path):
+    options = {"create_scheduler": lambda optimizer, _: StepLR(optimizer, 1, 0.5)}
+    with play(tmp_path, [1, 2]) as study:
+        script = Lightning(**options).run(study, steps=10, interval="epoch")
+
+    assert script.rates == Lightning(**options).run(None, steps=10, interval="epoch").rates
+
+
+def test_hugging_face_ignores_its_own_damaged_checkpoint_after_a_restart(tmp_path):
+    with play(tmp_path, [1, 2]) as study:
+        with pytest.raises(KilledError):
+            HuggingFace(fatal_step=4).run(study, epochs=2)
+        (checkpoint,) = HuggingFace.checkpoints()
+        (checkpoint / "trainer_state.json").unlink()
+        script = HuggingFace().run(study, epochs=2, checkpoint=checkpoint)
+
+    assert script.trainer.state.global_step == 6
+    assert [entry["step"] for entry in script.trainer.state.log_history if "eval_loss" in entry] == [0, 3, 6]
+
+
+def test_library_that_is_too_old_is_named(monkeypatch, library):
+    for name in LOWEST_VERSIONS:
+        monkeypatch.setitem(LOWEST_VERSIONS, name, "99.1")
+    study = type("Study", (), {"arguments": {"site": "site.sock", "study": "s"}})
+    with pytest.raises(OperatorError, match=r"(lightning|transformers) 99\.1"):
+        library().run(study, epochs=1)
+
+
+def test_lightning_callback_can_be_pickled_for_spawned_processes():
+    trainer = importlib.import_module("lightning.pytorch").Trainer(logger=False)
+    federate_trainer(trainer, train_samples=1, site="site.sock", study="s")
+    copied = pickle.loads(pickle.dumps(trainer.callbacks[0]))  # noqa: S301 - its own bytes
+    assert vars(copied).keys() == vars(trainer.callbacks[0]).keys()
