@@ -1,6 +1,7 @@
 """The hooks of a Lightning callback that takes the trainer's epochs or steps from a study.
 
 One epoch of the trainer's loop is one of the study's epochs or, with ``max_steps``, the steps of one round.
+With manual optimization and ``max_steps``, it also ends with a pass over the data.
 """
 
 import functools
@@ -43,6 +44,7 @@ class _RoundBatches:
     Attributes:
         last_step: the trainer's ``global_step`` at which the round ends.
         length: the most batches in one epoch of the trainer.
+        pass_length: the batches in one pass over the data; None for a stream.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -50,6 +52,7 @@ class _RoundBatches:
         self.stream = BatchStream(combined, combined.flattened)
         self.last_step = 0
         self.length = 1
+        self.pass_length = None if math.isinf(trainer.num_training_batches) else int(trainer.num_training_batches)
         self._trainer = trainer
 
     def __len__(self) -> int:
@@ -59,6 +62,19 @@ class _RoundBatches:
         while self._trainer.global_step < self.last_step:
             batch, _, _ = self.stream.next_batch()
             yield batch
+
+    def begin_epoch(self) -> None:
+        trainer = self._trainer
+        if trainer.lightning_module.automatic_optimization:
+            self.length = (self.last_step - trainer.global_step) * trainer.accumulate_grad_batches
+        elif self.pass_length:  # the module may step after any number of batches, and ask for ``is_last_batch``
+            self.length = self.pass_length - self.stream.position % self.pass_length
+        else:
+            self.length = sys.maxsize
+
+        fit_loop = trainer.fit_loop
+        fit_loop.max_batches = math.inf if self.length == sys.maxsize else self.length
+        fit_loop._data_fetcher.setup(type(fit_loop._combined_loader)(self))
 
 
 class LightningHooks:
@@ -137,7 +153,8 @@ class LightningHooks:
         if trainer.reload_dataloaders_every_n_epochs:
             raise OperatorError("with max_steps, remove reload_dataloaders_every_n_epochs: each epoch is one round")
 
-        pass_length = None if math.isinf(trainer.num_training_batches) else int(trainer.num_training_batches)
+        self._batches = _RoundBatches(trainer)
+        pass_length = self._batches.pass_length
         last_step = self._max_steps
         if pass_length and module.automatic_optimization:
             last_step = int(trainer.estimated_stepping_batches)  # max_epochs may end training first
@@ -150,7 +167,6 @@ class LightningHooks:
                 self._pass_schedulers.append((config, config.frequency))
                 config.frequency = sys.maxsize
 
-        self._batches = _RoundBatches(trainer)
         self._batches.stream.skip(self._first_step * trainer.accumulate_grad_batches, pass_length)
         self._progress["passes"] = self._batches.stream.passes
         return self._batches
@@ -161,7 +177,8 @@ class LightningHooks:
         fit_loop.epoch_loop.max_steps = self._max_steps
         batches = self._batches
         if batches is not None and trainer.global_step < batches.last_step:
-            return  # with manual optimization, a batch need not step
+            batches.begin_epoch()  # with manual optimization, a pass has ended within the round
+            return
 
         part = self._rounds.next()
         if part is None:
@@ -174,9 +191,7 @@ class LightningHooks:
                 set_epoch(loader, epoch)
         else:
             batches.last_step = min(trainer.global_step + len(part), part.stop)
-            batches.length = len(part) * trainer.accumulate_grad_batches
-            fit_loop.max_batches = batches.length
-            fit_loop._data_fetcher.setup(type(fit_loop._combined_loader)(batches))
+            batches.begin_epoch()
 
         if epoch == 0:  # Lightning creates the first epoch's iterator only once, but that epoch may be repeated
             iter(fit_loop._data_fetcher)

@@ -47,18 +47,34 @@ class Stream(IterableDataset):
 class Script:
     """Records each step's rows and rate, and each validated model. The validation loss is lowest for ``best``."""
 
-    def __init__(self, *, fatal_step=None, create_scheduler=None, validates=True, is_streamed=False, best=None):
+    def __init__(
+        self,
+        *,
+        fatal_step=None,
+        fatal_validation=None,
+        create_scheduler=None,
+        validates=True,
+        rows=ROWS,
+        best=None,
+        accumulation=1,
+        workers=0,
+    ):
         declare_operators()
         torch.manual_seed(0)
         self.fatal_step = fatal_step
+        self.fatal_validation = fatal_validation
+        self.accumulation = accumulation
+        self.workers = workers
         self.create_scheduler = create_scheduler or (lambda optimizer, steps: OneCycleLR(optimizer, 1e-3, steps))
         self.validation_rows = ROWS[:4] if validates else None
-        self.training_rows = Stream() if is_streamed else ROWS
+        self.training_rows = rows
         self.best = best
         self.rows, self.rates, self.validated = [], [], []
 
     def compute_loss(self, module, inputs, labels):
         if not module.training:
+            if len(self.validated) == self.fatal_validation:
+                raise KilledError
             self.validated.append(module.layer.weight.detach().clone())
             return torch.ones(()) if self.best is None else (module.layer.weight - self.best).abs().sum()
         if len(self.rates) == self.fatal_step:
@@ -100,10 +116,15 @@ class Lightning(Script):
         if stops_early:
             callbacks.append(lightning.callbacks.EarlyStopping("val_loss", patience=1))
         self.trainer = lightning.Trainer(
-            max_epochs=epochs, max_steps=steps, callbacks=callbacks, logger=False, num_sanity_val_steps=0
+            max_epochs=epochs,
+            max_steps=steps,
+            callbacks=callbacks,
+            logger=False,
+            num_sanity_val_steps=0,
+            accumulate_grad_batches=self.accumulation,
         )
         self.join(study)
-        training = DataLoader(self.training_rows, 4, shuffle=self.training_rows is ROWS)
+        training = DataLoader(self.training_rows, 4, shuffle=self.training_rows is ROWS, num_workers=self.workers)
         validation = self.validation_rows and DataLoader(self.validation_rows, 4)
         self.trainer.fit(self.module, training, validation, ckpt_path=checkpoint)
         return self
@@ -145,6 +166,8 @@ class HuggingFace(Script):
             num_train_epochs=epochs,
             max_steps=steps,
             per_device_train_batch_size=4,
+            gradient_accumulation_steps=self.accumulation,
+            dataloader_num_workers=self.workers,
             save_steps=1,
             load_best_model_at_end=self.best is not None,
             report_to="none",
@@ -201,7 +224,7 @@ def assert_same(one, other):
 
 @pytest.mark.parametrize(
     ("length", "options"),
-    [({"epochs": 3}, {}), ({"steps": 11}, {}), ({"steps": 11}, {"is_streamed": True, "validates": False})],
+    [({"epochs": 3}, {}), ({"steps": 11}, {}), ({"steps": 11}, {"rows": Stream(), "validates": False})],
     ids=["epochs", "steps", "streamed"],
 )
 def test_trainer_that_resumes_itself_gets_the_uninterrupted_model(tmp_path, library, notices, length, options):
