@@ -8,6 +8,7 @@
 # make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
 # make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
 # make test-dependencies   the lowest and the newest allowed Python and libraries, and pip's choice of wheels; needs micromamba
+# make test-trainers   the part of it for Lightning, transformers and PEFT, with the PyTorch of .venv
 # make test-release   every test that .ci/run leaves out, except the long searches; as root, for hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make generate   rewrites the pages of docs/ that are generated from the code
@@ -52,6 +53,7 @@ ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_s
 	tests/unit/trainer/images/test_batch_norm.py::test_mode_continues_a_study_without_the_key_and_resumes_and_exports \
 	$(addprefix tests/unit/trainer/,test_evaluation.py test_fedprox.py test_gradient_checkpointing.py test_local_layers.py) \
 	$(addprefix tests/unit/trainer/,privacy/test_sample_isolation.py tabular/test_task.py personalization/test_local_model.py)
+TRAINER_TESTS := $(addprefix tests/unit/site/test_,federated_adapter.py federated_trainer.py trainer_checkpoints.py trainer_features.py)
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
 FLOWER_OLDEST := 1.23.0
@@ -70,6 +72,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo docs generate lint lint-quick lint-workflow nightly lock check-wheels rpm repo clean
 .PHONY: setup setup-ci setup-debian setup-flower setup-fuzz setup-guests setup-history setup-system
 .PHONY: test test-slow test-system-smoke test-system test-selinux test-gpu test-flower test-dependencies test-release
+.PHONY: test-trainers test-trainers-lowest test-trainers-newest
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -224,7 +227,21 @@ $(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
 $(PYTHONS)/newest/.ready: pyproject.toml .ci/requirements.py
 	$(call environment,3.14)
 
-test-dependencies: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready check-wheels
+# These environments find everything else in .venv, after their own packages.
+$(PYTHONS)/trainers-%/.ready: pyproject.toml .ci/requirements.py | $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages)')" >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	$(BIN)/python .ci/requirements.py --trainers $(if $(filter lowest,$*),--lowest) >$(@D)/requirements.txt
+	$(@D)/bin/python -m pip install --quiet --prefer-binary --no-compile --no-warn-conflicts --upgrade --requirement $(@D)/requirements.txt
+	@touch $@
+
+test-trainers: test-trainers-lowest test-trainers-newest
+
+test-trainers-lowest test-trainers-newest: test-%: $(PYTHONS)/%/.ready
+	$(<D)/bin/python -m pip list | grep -iE '^(accelerate|datasets|lightning|peft|pytorch.lightning|torch|transformers) '
+	$(<D)/bin/python -m pytest --junitxml build/reports/$*.xml $(TWO_WORKERS) $(TRAINER_TESTS)
+
+test-dependencies: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready check-wheels test-trainers
 	$(BIN)/python .ci/check_install.py
 	$(call test_without_torch,lowest)
 	$(call test_without_torch,newest)

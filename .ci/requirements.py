@@ -1,13 +1,16 @@
-"""Print the requirements of a test environment without PyTorch, from pyproject.toml and constraints.txt.
+"""Print the requirements of a test environment, from pyproject.toml and constraints.txt.
 
-With ``--lowest``, each of the product's libraries has exactly its lower bound. A resolver's "lowest" mode would
+They are the product's libraries without PyTorch or, with ``--trainers``, those of users' scripts.
+With ``--lowest``, each library has exactly its lower bound. A resolver's "lowest" mode would
 silently take a later version where a bound can't be installed. Otherwise nothing is pinned, as in a user's install.
 """
 
 import re
 import sys
 import tomllib
+from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).parents[1]
 PYTORCH = {"torch", "torchvision"}
@@ -22,17 +25,33 @@ def lower_bound(requirement: str) -> str:
     return f"{found[1]}=={found[2]}{found[3] or ''}"
 
 
-def main() -> None:
-    """Print one requirement on each line."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+def product_requirements(pyproject: dict[str, Any], *, is_lowest: bool) -> list[str]:
+    """Return the product's libraries except PyTorch, and the tools that test them."""
+    project = pyproject["project"]
     extras = project["optional-dependencies"]
     wanted = [*project["dependencies"], *extras["reports"], *extras["trees"]]
     libraries = [each for each in wanted if re.split(r"[^\w.-]", each)[0] not in PYTORCH]
-    if sys.argv[1:] == ["--lowest"]:
-        pinned = {line.partition("==")[0]: line for line in (ROOT / "constraints.txt").read_text().splitlines()}
-        lines = [*map(lower_bound, libraries), *(pinned[tool] for tool in TOOLS)]
-    else:
-        lines = [*libraries, *TOOLS]
+    if not is_lowest:
+        return [*libraries, *TOOLS]
+
+    pinned = {line.partition("==")[0]: line for line in (ROOT / "constraints.txt").read_text().splitlines()}
+    return [*map(lower_bound, libraries), *(pinned[tool] for tool in TOOLS)]
+
+
+def trainer_requirements(pyproject: dict[str, Any], *, is_lowest: bool) -> list[str]:
+    """Return the trainers' libraries. PyTorch is pinned to the installed build, so that pip downloads no other."""
+    libraries = pyproject["dependency-groups"]["trainers"]
+    torch = f"torch=={version('torch')}"
+    if not is_lowest:
+        return [*libraries, torch]
+    return [*map(lower_bound, libraries), torch, "datasets"]  # it would hold back the newest transformers
+
+
+def main() -> None:
+    """Print one requirement on each line."""
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    list_requirements = trainer_requirements if "--trainers" in sys.argv else product_requirements
+    lines = list_requirements(pyproject, is_lowest="--lowest" in sys.argv)
     sys.stdout.write("".join(f"{line}\n" for line in lines))
 
 

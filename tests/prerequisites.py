@@ -13,7 +13,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "may_skip: a test that needs a device or a kernel feature, which CI may lack")
+    config.addinivalue_line("markers", "may_skip: a test that needs a device, kernel feature or library CI may lack")
     if config.getoption("--without-torch") and importlib.util.find_spec("torch"):
         raise pytest.UsageError("--without-torch is for an environment without PyTorch, and this one has it")
 

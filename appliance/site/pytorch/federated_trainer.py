@@ -14,7 +14,7 @@ from appliance.site.pytorch.lightning_callback import LightningHooks
 from appliance.site.pytorch.membership import find_membership
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
 
-LOWEST_VERSIONS = {"lightning": "2.0", "pytorch_lightning": "2.0", "transformers": "4.49"}
+LOWEST_VERSIONS = {"lightning": "2.1", "pytorch_lightning": "2.1", "transformers": "4.49"}
 """The libraries, by their top-level package. The callbacks use private names, which earlier versions lack."""
 _CALLBACK_BASES = {
     "lightning": ("lightning.pytorch", "Callback"),

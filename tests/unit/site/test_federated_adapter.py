@@ -12,7 +12,11 @@ from appliance.site.pytorch.script_module import ScriptModule
 from p2pfl_node import declare_operators, federate
 from tests.unit.site.one_site_study import OneSiteStudy
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("script_directory"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning"),  # the lowest versions' imports
+]
 
 
 @pytest.fixture

@@ -55,10 +55,10 @@ def lightning_trainer(network, epochs, package="lightning.pytorch", **settings):
             super().__init__()
             self.network = network
 
-        def training_step(self, batch):
+        def training_step(self, batch, _):
             return self.network(**batch)["loss"] * (1 + self.current_epoch + self.global_step)
 
-        def validation_step(self, batch):
+        def validation_step(self, batch, _):
             self.log("val_loss", self.network(**batch)["loss"])
 
         def configure_optimizers(self):
@@ -142,6 +142,7 @@ def test_other_object_is_refused():
         federate_trainer(Network(), train_samples=1, val_samples=1)
 
 
+@pytest.mark.may_skip
 def test_metrics_are_those_of_the_global_model_despite_weight_averaging(tmp_path, monkeypatch):
     losses = []
     submit = Work.submit
@@ -151,6 +152,8 @@ def test_metrics_are_those_of_the_global_model_despite_weight_averaging(tmp_path
         return submit(work, weights, **arguments)
 
     monkeypatch.setattr(Work, "submit", record)
+    declare_operators()
+    pytest.importorskip("lightning", minversion="2.6", reason="earlier versions lack WeightAveraging")
     averaging = importlib.import_module("lightning.pytorch.callbacks").WeightAveraging()
     for name, callbacks in {"plain": [], "averaged": [averaging]}.items():
         with OneSiteStudy(tmp_path / name, [1]).running() as study:
