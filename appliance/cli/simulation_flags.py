@@ -35,6 +35,7 @@ def validate_script_flags() -> None:
 
 def validate_study_flags(arguments: Sequence[str] | None) -> None:
     _reject_flags(_BUNDLE_PARAMETERS, "needs a script, because a study file has its files already")
+    _reject_flags(["watch", "better"], "needs a script, because a study file has this key under [rounds]")
     if arguments:
         raise OperatorError("the arguments after -- need a script; a study file has them in task.options.arguments")
 

@@ -20,12 +20,23 @@ from appliance.local.simulation.events import Events
 from appliance.node.status.data_warnings import LABEL_ADVICE, describe_inverted_auroc
 from appliance.node.status.formatting import select_metric
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
-from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, without_internal_metrics
+from appliance.protocol.metrics import (
+    ACCURACY,
+    BUILTIN_METRICS,
+    LOSS,
+    REGRESSION_METRICS,
+    REPORTED_PROPORTIONS,
+    MetricSpec,
+    describe_deterioration,
+    find_reported_metric,
+    without_internal_metrics,
+)
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import StrategyName
 from appliance.protocol.study import Study
 from appliance.readiness.run_warnings import OVERLAP_WARNING, describe_removed, unaccounted_warning
 from appliance.task_types.registry import task_type
+from appliance.task_types.script import Script
 
 _METRICS_WIDTH = 66
 """What the column of the rounds leaves of a line."""
@@ -40,14 +51,20 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
     """
     first_curve = next(iter(result.curves.values()))
     final_metrics, _ = list(first_curve.values())[-1]
-    metric = select_metric(final_metrics, study.rounds.monitored_metric)
+    reported = _reported_names(result)
+    watched = find_reported_metric(study.rounds.monitored_metric, reported)
+    metric = suggest_watch(study, result) or select_metric(final_metrics, watched or LOSS)
+    has_metrics = any(metrics.samples for metrics, _ in first_curve.values())
+    is_without_metrics = isinstance(task_type(study.task), Script) and not has_metrics and not reported
 
     sites = len(result.names)
     noun = "site" if sites == 1 else "sites"
     rows = "the evaluated rows" if study.rounds.uses_unseen_rows else "all validation samples"
-    if task_type(study.task).runs_program and len(result.curves) == 1:
+    if is_without_metrics:
+        _print_note(f"{study.name} on {sites} {noun}: finished round {max(first_curve)}; the script reports no metrics")
+    elif task_type(study.task).runs_program and len(result.curves) == 1:
         click.echo(f"{study.name} on {sites} {noun}: the program's metrics, averaged over {rows}")
-        for metrics in _table_columns(first_curve, metric):
+        for metrics in _table_columns(first_curve, metric, has_loss=not reported or LOSS.name in reported):
             _print_curves({_metric_name(each): (first_curve, each) for each in metrics})
     else:
         click.echo(f"{study.name} on {sites} {noun}: {_metric_name(metric)} on {rows}")
@@ -58,11 +75,50 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
         prefix = f"{strategy}: " if len(result.events) > 1 else ""
         for text in _describe_events(events, site_names):
             _print_note(prefix + text)
-    _print_site_findings(study, list(result.events.values()), site_names)
+        if watched is not None and (text := _describe_deterioration(study, result.curves[strategy], metric)):
+            _print_note(prefix + text)
+    _print_site_findings(study, list(result.events.values()), site_names, has_metrics=not is_without_metrics)
     _print_gains(study, result, site_names, metric)
 
-    if plots is not None:
+    if plots is not None and is_without_metrics:
+        click.echo(format_warning("--plots: without metrics, there are no learning curves to write"), err=True)
+    elif plots is not None:
         _write_plots(study, sites, result.curves, folder=plots, metric=metric)
+
+
+def print_notices(result: SimulationResult, names: Sequence[str]) -> None:
+    """Print each notice of the sites' programs once, with the sites that have it."""
+    sites_by_text: dict[str, list[str]] = {}
+    for site, name in zip(result.names, names, strict=True):
+        texts = [text for events in result.events.values() for text in events.notices.get(site, ())]
+        for text in dict.fromkeys(texts):
+            sites_by_text.setdefault(text, []).append(name)
+
+    if sites_by_text:
+        click.echo(err=True)
+    for text, sites in sites_by_text.items():
+        click.echo(format_warning(escape_unprintable(f"{', '.join(sites)}: {text}.")), err=True)
+
+
+def suggest_watch(study: Study, result: SimulationResult) -> MetricSpec | None:
+    """Return the script's first metric if a cluster needs another ``rounds.watch``. Its direction may be a guess."""
+    reported = _reported_names(result)
+    if find_reported_metric(study.rounds.monitored_metric, reported):
+        return None
+    name = REPORTED_PROPORTIONS.get(reported[0], reported[0])
+    return MetricSpec(name=name, better=(BUILTIN_METRICS | REGRESSION_METRICS).get(name, "higher"))
+
+
+def _reported_names(result: SimulationResult) -> list[str]:
+    return next(iter(result.events.values())).metric_names
+
+
+def _describe_deterioration(study: Study, curve: Curve, metric: MetricSpec) -> str:
+    if not task_type(study.task).runs_program or study.privacy.epsilon is not None:
+        return ""
+    initial, _ = curve[min(curve)]
+    last, _ = curve[max(curve)]
+    return describe_deterioration(metric, initial, last) if initial.samples and last.samples else ""
 
 
 def _metric_name(metric: MetricSpec) -> str:
@@ -96,7 +152,9 @@ def _print_note(text: str) -> None:
     click.echo(textwrap.fill(escape_unprintable(text), width=80, subsequent_indent="  "))
 
 
-def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mapping[str, str]) -> None:
+def _print_site_findings(
+    study: Study, runs: Sequence[Events], site_names: Mapping[str, str], *, has_metrics: bool
+) -> None:
     """Print what concerns the sites' data and programs, once for all strategies."""
     for site, name in site_names.items():
         if samples := runs[0].removed_samples.get(site):
@@ -108,7 +166,7 @@ def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mappi
         if site in runs[0].inverted:
             finding = describe_inverted_auroc(runs[0].inverted[site])
             click.echo(format_warning(f"{name}: {finding}; {LABEL_ADVICE}"), err=True)
-    if runs[0].may_overlap:
+    if runs[0].may_overlap and has_metrics:
         click.echo(format_warning(OVERLAP_WARNING), err=True)
 
     reported_epsilons: list[float] = []
@@ -136,11 +194,12 @@ def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[
         yield f"Stopped early (rounds.patience). The best model is that of round {events.best_round}."
     if events.pause:
         yield f"Paused {events.pause}"
+        yield "If the metric may worsen for a while, aggregation.most_drop = 1 turns off its rollbacks."
 
 
-def _table_columns(curve: Curve, monitored: MetricSpec) -> Iterator[list[MetricSpec]]:
+def _table_columns(curve: Curve, monitored: MetricSpec, *, has_loss: bool) -> Iterator[list[MetricSpec]]:
     """Yield all metrics of a curve, the monitored one first, in groups that fit into one table."""
-    names = [monitored.name, LOSS.name]
+    names = [monitored.name, LOSS.name] if has_loss else [monitored.name]
     for metrics, _ in curve.values():
         if metrics.has_accuracy:
             names.append(ACCURACY.name)

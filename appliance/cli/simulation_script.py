@@ -19,12 +19,13 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import draft_from_entry
-from appliance.drafting.script_choices import choose_arguments
+from appliance.drafting.outside_files import has_code_file
+from appliance.drafting.script_choices import choose_arguments, choose_watch
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_omitted
 from appliance.jobs.local_site import LocalSite
+from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.protocol.study import Study
-from appliance.study_setup.bundle_files import CODE_SUFFIXES
 from appliance.study_setup.study_file import parse_valid_study
 from appliance.task_types.registry import task_type
 
@@ -33,7 +34,7 @@ _MAX_NAME_LENGTH = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptOptions:
-    """A script, the words after ``--``, and the options that select its files. Methods raise OperatorError."""
+    """A script, the words after ``--``, and the options for its files and metric. Methods raise OperatorError."""
 
     script: Path
     arguments: Sequence[str]
@@ -41,6 +42,7 @@ class ScriptOptions:
     include: tuple[str, ...]
     exclude: tuple[Path, ...]
     weights: tuple[Path, ...]
+    watch: MetricSpec | None
 
     @property
     def study_file(self) -> Path:
@@ -64,6 +66,7 @@ class ScriptOptions:
         draft = code.attach_bundle(draft, out, source=None, site=site, data=data)
         draft = code.attach_weights(draft, out, directory)
         draft = choose_arguments(draft, self.arguments, out, target.protocol)
+        draft = choose_watch(draft, self.watch, out)
         study = parse_valid_study(draft.text, out)
 
         for heading, text in (*report_left_out(draft, study), *report_privacy(study)):
@@ -83,13 +86,17 @@ class ScriptOptions:
             words += ["--include", pattern]
         for name in draft.excluded:  # without a cluster, that command can't know the sites' data
             path = (draft.source or Path()) / name
-            if self.include or _has_code_file(path):
+            if self.include or has_code_file(path):
                 words += ["--exclude", str(path)]
         for path in self.weights:
             words += ["--weights", str(path)]
 
         if rounds is not None:
             words += ["--rounds", str(rounds)]
+        if self.watch is not None:
+            words += ["--watch", self.watch.name]
+            if self.watch.name not in BUILTIN_METRICS:
+                words += ["--better", self.watch.better]
         if config is not None:
             words += ["--config", str(config)]
         if self.arguments:
@@ -108,13 +115,9 @@ def naming_omitted_files(draft: Draft) -> Iterator[None]:
             if f"{name}'" in message:
                 path = (draft.source or Path()) / name
                 remedy = f"the bundle lacks {name}: add --include {name} for text, or else --weights {path}"
-                error.args = (f"{remedy}\n{message}",)
+                error.args = (f"{remedy}. {message}",)
                 break
+        else:
+            if draft.outside_advice:
+                error.args = (f"{draft.outside_advice}. {message}",)
         raise
-
-
-def _has_code_file(path: Path) -> bool:
-    """Return whether a file, or any file in a directory, has a suffix that a bundle takes by default."""
-    if path.name.endswith(CODE_SUFFIXES):
-        return True
-    return any(file.name.endswith(CODE_SUFFIXES) for file in path.rglob("*"))

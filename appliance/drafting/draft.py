@@ -37,6 +37,7 @@ class Draft:
         ignored: the files of ``source`` that the bundle lacks only because Git ignores them.
         omitted: the other entries of ``source`` that the bundle lacks.
         excluded: the paths in ``source`` that are sites' data, or that ``--exclude`` names.
+        outside_advice: how to bundle what the script names outside ``source``; empty if it names nothing there.
         weights: the files that ``--weights`` pins for the study's code, by their names in ``task.files``.
     """
 
@@ -51,3 +52,4 @@ class Draft:
     omitted: list[str] = field(default_factory=list)
     excluded: list[str] = field(default_factory=list)
     weights: dict[str, PinnedFile] = field(default_factory=dict)
+    outside_advice: str = ""

@@ -14,6 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.drafting.bundle_selection import Selection, select_files
 from appliance.drafting.draft import Draft, short_path
+from appliance.drafting.outside_files import advise_on_outside_files
 from appliance.drafting.study_text import Target, pair, render, render_script, render_script_arguments
 from appliance.protocol.bundle import LISTING_FILE, Bundle
 from appliance.protocol.settings import SCRIPT_TASK, Training
@@ -63,6 +64,8 @@ def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]
         entries = task_type(parse_study(draft.text, out).task).entry_files
         entry = next((name for name in entries if os.path.exists(source / name)), entries[0])
         selection = select_files(source, entry, include, out, excluded)
+        if entry.endswith(".py") and (advice := advise_on_outside_files(source, entry, selection.files.get(entry, ""))):
+            draft = dataclasses.replace(draft, outside_advice=advice, warnings=[*draft.warnings, advice])
 
     for path, text in draft.code.items():
         name = path.relative_to(source).as_posix()

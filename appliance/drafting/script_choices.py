@@ -1,15 +1,17 @@
-"""Applies a script's arguments, and ``study new --rounds``, to a draft."""
+"""Applies a script's arguments, ``--rounds`` and ``--watch`` to a draft."""
 
 import dataclasses
 import re
 import shlex
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
+from appliance.config.template import Value, format_value
 from appliance.drafting.draft import Draft
 from appliance.drafting.study_text import choose_edit, pair
+from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.versioning import SCRIPT_ARGUMENTS_VERSION
 from appliance.study_setup.study_file import parse_study
@@ -18,8 +20,7 @@ from appliance.task_types.registry import task_type
 _ARGUMENTS_KEY = re.compile(r"(?m)^[ \t]*arguments *=")
 _OPTIONS_HEADER = re.compile(r"(?m)^[ \t]*\[task\.options\].*\n")
 _ROUNDS_HEADER = re.compile(r"(?m)^[ \t]*\[rounds\].*\n")
-_LAST_LINE = re.compile(r"(?m)^[ \t]*last *=.*\n?")
-_PATIENCE_LINE = re.compile(r"(?m)^[ \t]*patience *=.*\n?")
+_ROUNDS_NOTES = {"last": "the number of rounds", "watch": "the metric that selects the best model"}
 
 
 def choose_arguments(draft: Draft, arguments: Sequence[str] | None, out: Path, protocol: int) -> Draft:
@@ -63,29 +64,77 @@ def choose_rounds(draft: Draft, rounds: int | None, out: Path) -> Draft:
     if rounds is None:
         return draft
 
-    study = parse_study(draft.text, out)
-    is_script_or_plugin = _is_script(study.task) or task_type(study.task).imports_code
-    if not is_script_or_plugin or not study.kind.has_model or study.is_evaluation_only:
-        raise OperatorError("--rounds needs a script or a task that trains; in other study files, set rounds.last")
-
-    text = _with_rounds(draft.text, rounds)
+    _require_own_training(draft, out, "--rounds", "rounds.last")
+    text = _with_rounds_keys(draft.text, {"last": rounds, "patience": None})
     return dataclasses.replace(draft, text=text, report=[*draft.report, ("rounds", f"{rounds}, no early stopping")])
 
 
-def _with_rounds(text: str, rounds: int) -> str:
-    expected = tomllib.loads(text)
-    expected.setdefault("rounds", {})["last"] = rounds
-    expected["rounds"].pop("patience", None)
+def report_default_rounds(draft: Draft, out: Path) -> Draft:
+    """Say how many rounds a script's new study has. Raises OperatorError."""
+    study = parse_study(draft.text, out)
+    if not _is_script(study.task):
+        return draft
+    text = f"{study.rounds.last}, whatever the script's own epochs, which this command does not read; set --rounds N"
+    return dataclasses.replace(draft, report=[*draft.report, ("rounds", text)])
 
-    line = pair("last", rounds, "the number of rounds")
+
+def parse_watch(watch: str | None, better: MetricDirection | None) -> MetricSpec | None:
+    """Return the metric of ``--watch`` and ``--better``; None without them. Raises OperatorError."""
+    if watch is None:
+        if better is not None:
+            raise OperatorError("--better needs --watch METRIC")
+        return None
+
+    if watch in BUILTIN_METRICS:
+        if better not in (None, BUILTIN_METRICS[watch]):
+            raise OperatorError(f"--better: a {BUILTIN_METRICS[watch]} {watch} is always better; remove this option")
+        return MetricSpec(name=watch, better=BUILTIN_METRICS[watch])
+
+    name = watch.replace("_", " ")  # as a study stores the names that a script reports
+    better = better or REGRESSION_METRICS.get(name)
+    if better is None:
+        raise OperatorError(f"--watch {watch} needs --better higher or --better lower")
+    return MetricSpec(name=name, better=better)
+
+
+def choose_watch(draft: Draft, metric: MetricSpec | None, out: Path) -> Draft:
+    """Return the draft of ``out`` with this monitored metric; unchanged for None. Raises OperatorError."""
+    if metric is None:
+        return draft
+
+    _require_own_training(draft, out, "--watch", "rounds.watch")
+    better = None if metric.name in BUILTIN_METRICS else metric.better
+    text = _with_rounds_keys(draft.text, {"watch": metric.name, "better": better})
+    description = f"{metric.name}; {metric.better} is better"
+    return dataclasses.replace(draft, text=text, report=[*draft.report, ("watch", description)])
+
+
+def _require_own_training(draft: Draft, out: Path, option: str, key: str) -> None:
+    study = parse_study(draft.text, out)
+    is_script_or_plugin = _is_script(study.task) or task_type(study.task).imports_code
+    if not is_script_or_plugin or not study.kind.has_model or study.is_evaluation_only:
+        raise OperatorError(f"{option} needs a script or a task that trains; in other study files, set {key}")
+
+
+def _with_rounds_keys(text: str, values: Mapping[str, Value | None]) -> str:
+    """Return a study file with these keys under ``[rounds]``. None removes a key."""
+    present = {key: value for key, value in values.items() if value is not None}
+    expected = tomllib.loads(text)
+    others = {key: value for key, value in expected.get("rounds", {}).items() if key not in values}
+    expected["rounds"] = others | present
+
+    lines = "".join(pair(key, value, _ROUNDS_NOTES.get(key, "")) for key, value in present.items())
     header = _ROUNDS_HEADER.search(text)
     if header is None:
-        edited = f"{text}\n[rounds]\n{line}"
+        edited = f"{text}\n[rounds]\n{lines}"
     else:  # a task's options, which precede this table, may have keys with the same names
-        rest = _LAST_LINE.sub("", text[header.end() :], count=1)
-        rest = _PATIENCE_LINE.sub("", rest, count=1)
-        edited = text[: header.end()] + line + rest
-    return choose_edit([edited], expected, f"rounds.last = {rounds}")
+        rest = text[header.end() :]
+        for key in values:
+            rest = re.sub(rf"(?m)^[ \t]*{key} *=.*\n?", "", rest, count=1)
+        edited = text[: header.end()] + lines + rest
+
+    settings = [f"rounds.{key} = {format_value(value)}" for key, value in present.items()]
+    return choose_edit([edited], expected, " and ".join(settings))
 
 
 def _is_script(task: TaskSettings) -> bool:

@@ -181,7 +181,12 @@ def render_script(name: str, task: str, target: Target) -> str:
         task,
         "\n[training]\n",
         pair("epochs", 1, "local epochs in each round"),
-        _render_rounds("loss", target, has_trees=False),
+        "\n[rounds]\n",
+        pair("last", ROUNDS, "the number of rounds"),
+        pair("watch", "loss", "the metric that selects the best model"),
+        _render_timing(target, has_trees=False),
+        "\n[aggregation]\n",
+        pair("most_drop", 1.0, "no rollbacks: a script's loss may rise for a while"),
         "\n[privacy]\n",
         render_privacy(target, has_norms=True),
     ]

@@ -11,6 +11,7 @@ from appliance.node.status.data_views import with_data
 from appliance.node.status.model_views import evaluation_view, model_view
 from appliance.node.status.privacy_views import guarantee_view, spent_epsilon
 from appliance.node.status.site_participation import site_participation
+from appliance.node.status.study_findings import is_without_metrics
 from appliance.node.status.study_progress import unapproved_sites
 from appliance.sdk.views.studies import SiteView, StudyView
 
@@ -74,6 +75,7 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         better=lineage.tracker.metric.better,
         epsilon=spent_epsilon(state),
         has_program_epsilon=state.has_program_epsilon,
+        is_without_metrics=is_without_metrics(state),
         guarantee=guarantee,
         epsilon_note=epsilon_note(state, origin) if guarantee else "",
         trained_rounds=state.trained_rounds if has_model else 0,

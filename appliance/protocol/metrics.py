@@ -6,7 +6,7 @@ R2, MAE and RMSE are derived from the aggregate.
 """
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
 from msgspec import Struct, structs
@@ -168,3 +168,29 @@ def derive_display_metrics(means: Mapping[MetricName, float]) -> dict[MetricName
     derived["RMSE"] = math.sqrt(max(squared_error, 0.0)) * scale
     derived["share in range"] = means["rows in range"]
     return derived
+
+
+def find_reported_metric(watched: MetricSpec, names: Sequence[MetricName]) -> MetricSpec | None:
+    """Return the metric by which to judge a program that has reported ``names``; None if no direction is known.
+
+    Without names, the program has submitted statistics. A loss that is not among the names is only a substitute.
+    """
+    reported = [REPORTED_PROPORTIONS.get(name, name) for name in names]
+    for metric in (watched, LOSS, ACCURACY):
+        if not names or metric.name in reported or metric.name in names:
+            return metric
+    return None
+
+
+def describe_deterioration(metric: MetricSpec, initial: Metrics, last: Metrics) -> str:
+    """Return a warning if the last model is worse than the initial one; otherwise an empty string."""
+    before = metric.get_value(initial)
+    after = metric.get_value(last)
+    if before is None or after is None or metric.improvement(after, before) >= 0:
+        return ""
+    if f"{before:.4g}" == f"{after:.4g}":  # aggregation rounds a model that has not changed
+        return ""
+    return (
+        f"The last model is worse than the initial one: its {metric.name} is {after:.4g} instead of {before:.4g}. If "
+        "that metric measures its quality, check the learning rate and the sites' data; otherwise set rounds.watch."
+    )

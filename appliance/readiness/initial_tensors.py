@@ -7,11 +7,12 @@ from collections.abc import Iterable
 import numpy as np
 
 from appliance.aggregation.model_description import read_layout_with_roles, role_by_name, role_of
-from appliance.aggregation.serialization import network_arrays, read_layout
+from appliance.aggregation.serialization import network_arrays, read_layout, read_metadata
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.readiness.report import report_rows
+from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 
 _MAX_SHOWN_NAMES = 6
@@ -29,6 +30,8 @@ def report_initial_tensors(model: bytes, update: bytes | None, base: BaseModel |
         return []
 
     text = "if this site starts the study, all members get its initial weights and buffers"
+    if ScriptMetadata.decode(read_metadata(model)).local:
+        text += " that are not in local="
     parameters = [tensor.name for tensor in tensors if role_of(tensor) == "parameter"]
     # Nothing shows where values come from. An author has initialized these parameters, and a library most others.
     if custom := [name for name in parameters if not _LAYER_PARAMETER.search(name)]:
@@ -36,9 +39,12 @@ def report_initial_tensors(model: bytes, update: bytes | None, base: BaseModel |
     lines = report_rows("initial", textwrap.wrap(text, 66))
 
     if update is not None and (unchanged := _find_unchanged_buffers(tensors, model, update)):
+        remedy = "register_buffer(..., persistent=False)"
+        if SCRIPT_EPOCHS_KEY in read_metadata(model):
+            remedy = f'the argument local=["{escape_unprintable(unchanged[0])}"]'
         warning = (
             f"training left these buffers unchanged: {_format_names(unchanged)}. All members would get their values. "
-            "If one comes from this site's data, keep it here with register_buffer(..., persistent=False)."
+            f"If one comes from this site's data, keep it here with {remedy}."
         )
         lines.append(format_warning(warning))
     return lines

@@ -24,6 +24,7 @@ from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, Submission, create_initial_model
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.metrics import LOSS, MetricSpec, find_reported_metric
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.study import Study
 from appliance.readiness.initial_tensors import report_initial_tensors
@@ -87,7 +88,10 @@ def dry_run_program(
     size = format_size(len(model))
     lines = report_rows("python", [escape_unprintable(site.settings.python)])
     lines += report_rows("model", [f"{size} per update"])
-    lines += report_rows("one round", _describe_round(update, before, metrics))
+    metric = LOSS
+    if evaluation.metric_names and LOSS.name not in evaluation.metric_names:
+        metric = find_reported_metric(study.rounds.monitored_metric, evaluation.metric_names) or LOSS
+    lines += report_rows("one round", _describe_round(update, before, metrics, metric))
     if not task_type(study.task).has_server_app:
         lines += report_initial_tensors(model, None if update is None else update.weights, base)
     if update is not None and has_same_parameters(model, update.weights):
@@ -101,6 +105,7 @@ def dry_run_program(
 
     warnings = site.settings.node_config_warnings(study.task)
     lines += map(format_warning, warnings)
+    lines += [format_warning(f"{text}.") for text in evaluation.notices.values()]
     return DryRun(
         report="\n".join(lines),
         column_warnings=warnings,
@@ -110,20 +115,27 @@ def dry_run_program(
     )
 
 
-def _describe_round(update: Submission | None, before: Metrics | None, after: Metrics | None) -> list[str]:
+def _describe_round(
+    update: Submission | None, before: Metrics | None, after: Metrics | None, metric: MetricSpec
+) -> list[str]:
     """Return the report's lines on a round. ``update`` is None if this site only evaluates."""
     parts = []
     if update is not None:
         parts.append(f"trained on {update.result.samples} samples")
 
+    def format_value(metrics: Metrics) -> str:
+        value = metric.get_value(metrics)
+        return "undefined" if value is None else f"{value:.4g}"
+
+    name = f"validation {metric.name}"
     if after is None:
         parts.append("no metrics")
     elif update is None:
-        parts.append(f"validation loss {after.loss:.4g} on {after.samples} samples")
+        parts.append(f"{name} {format_value(after)} on {after.samples} samples")
     elif before is None:
-        parts.append(f"validation loss {after.loss:.4g} after; the training pass has no metrics")
+        parts.append(f"{name} {format_value(after)} after; the training pass has no metrics")
     else:
-        parts.append(f"validation loss {before.loss:.4g} before, {after.loss:.4g} after")
+        parts.append(f"{name} {format_value(before)} before, {format_value(after)} after")
     return textwrap.wrap("; ".join(parts), 66)
 
 

@@ -35,7 +35,7 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
     if study.model is None:
         raise OperatorError(f"the study {study.name} has no model yet: it {study.text}")
 
-    if alias == "latest":
+    if alias == "latest" or study.is_without_metrics:
         return study.model.version
     if study.best is not None:
         return study.best.version
@@ -54,6 +54,8 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
 
 def describe_version(requested: Version | str, entry: LineageEntry) -> str:
     """Return a text such as "version 7", or "version 7 (the best of loans)" if it was requested by name."""
+    if requested == "best" and entry.metrics is None:
+        requested = "latest"  # the study has no metrics
     if isinstance(requested, str):
         return f"version {entry.version} (the {requested} of {entry.study})"
     return f"version {entry.version}"

@@ -298,6 +298,9 @@ class Assignment:
         data_problem: the kind of problem that the trainer has found in its data, if any.
         code_failure: where the code of the study's bundle has raised an exception, if it has.
         has_own_loop: whether the task overrides ``Task.fit``. The trainer reports it for an initial model.
+        notices: the program's notices, by their keys.
+        metric_names: the metrics that a program has reported by name, as the study names them.
+        allows_any_metric: whether the program needs no loss, accuracy or monitored metric. Only for ``simulate``.
         overlap: the result of the trainer's check of its validation set. A program may have none.
         ending: ``pause`` or ``stop`` if the work was cancelled, else empty.
         validation_metrics: metrics of the new weights, or None until the trainer has reported them.
@@ -315,6 +318,9 @@ class Assignment:
         self.data_problem: DataProblem | None = None
         self.code_failure: CodeFailure | UnsetType = UNSET
         self.has_own_loop = False
+        self.notices: dict[str, str] = {}
+        self.metric_names: tuple[str, ...] = ()
+        self.allows_any_metric = False
         self.overlap: Overlap = "unknown" if any(order.origins.values()) else "none"
         self.ending: Ending = ""
         self.validation_metrics: ValidationMetrics | None = None

@@ -1,6 +1,7 @@
 """Loading, validation and rendering of study files."""
 
 import os
+import shlex
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -8,7 +9,8 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.aggregation.serialization import read_metadata
+from appliance.common.errors import ConfigurationError, OperatorError, RemoteError
 from appliance.common.zero_copy import Buffer
 from appliance.config.template import Value, render_nested_table, render_pairs, render_section
 from appliance.config.toml import convert_typed, parse_toml, read_config_text
@@ -19,16 +21,28 @@ from appliance.study_setup.exported_model import to_initial_model
 from appliance.study_setup.initial_constraints import validate_exported_constraints
 from appliance.study_setup.initial_schema import with_exported_schema
 from appliance.system.file_buffer import FileBuffer
+from appliance.task_types.image_options import NOT_SAFETENSORS
 from appliance.task_types.registry import task_type
 
 _INLINE_SOURCE = "the study"
 """Replaces the file name in errors about a study that was given as a mapping."""
+_PICKLE_PREFIXES = (b"PK", b"\x80\x02")
 _SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
 
 
 def load_study(path: Path) -> Study:
     """Read a study file. Raises ConfigurationError with the file, the key and the allowed values."""
+    reject_notebook(path)
     return parse_valid_study(read_config_text(path), path)
+
+
+def reject_notebook(path: Path) -> None:
+    """Raise ConfigurationError if a file that should be a study or a script is a notebook."""
+    if path.suffix == ".ipynb":
+        raise ConfigurationError(
+            f"{path}: is a notebook, and sites run scripts. Convert it with jupyter nbconvert --to python "
+            f"{shlex.quote(str(path))}, remove any lines with get_ipython(), and use {path.with_suffix('.py')}"
+        )
 
 
 def parse_valid_study(text: str, path: Path) -> Study:
@@ -44,6 +58,7 @@ def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
     The warning is empty if the file sets ``privacy.exchange``, or if this study can't use secure aggregation with
     this many members.
     """
+    reject_notebook(path)
     text = read_config_text(path)  # read only once: it may be a pipe
     study = parse_valid_study(text, path)
     sets_exchange = "exchange" in tomllib.loads(text).get("privacy", {})
@@ -102,11 +117,22 @@ def read_initial_model(study: Study, base_dir: Path) -> Buffer | None:
     except OSError as error:
         raise ConfigurationError(f"initial: {path} can't be read ({error.strerror})") from None
 
+    if _is_pickle(model):
+        raise ConfigurationError(f"initial: {path} {NOT_SAFETENSORS}")
     validate_exported_constraints(study, model, path)
 
     # A program exchanges its whole state dict, and a task only what it trains.
     initial = to_initial_model(model, keeps_added_tensors=task_type(study.task).runs_program)
     return with_exported_schema(initial, path)
+
+
+def _is_pickle(file: Buffer) -> bool:
+    """Return whether ``torch.save`` may have written a file. A safetensors file can begin with the same bytes."""
+    try:
+        read_metadata(file)
+    except RemoteError:
+        return bytes(file[:2]) in _PICKLE_PREFIXES
+    return False
 
 
 def _open_model(path: Path) -> Buffer:

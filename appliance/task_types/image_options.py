@@ -18,8 +18,9 @@ BatchNormMode = Literal["frozen", "adaptive"]
 BitDepth = Annotated[int, Meta(ge=8, le=16)] | Literal["min-max"]
 DEFAULT_ARCHITECTURE = "resnet18"
 NOT_SAFETENSORS = (
-    "is not a safetensors file. A .pth file is a pickle, which no site loads; convert one that you trust: "
-    'python -c "import torch, safetensors.torch as s; s.save_file({k: v.contiguous() for k, v in '
+    "is not a safetensors file. A .pt or .pth file is a pickle, which no site loads; convert a state dict that you "
+    "trust: "
+    'python -c "import torch, safetensors.torch as s; s.save_file({k: v.contiguous().clone() for k, v in '
     "torch.load('IN.pth', 'cpu', weights_only=True).items()}, 'OUT.safetensors')\""
 )
 

@@ -66,7 +66,7 @@ _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personal
     ],
 )
 @config_option
-@click.argument("version", type=VERSION)
+@click.argument("version", type=VERSION, default="best")
 @click.option(
     "--out",
     type=click.Path(path_type=Path),
@@ -116,6 +116,8 @@ def export(
     digest: str,
 ) -> None:
     """Export model VERSION (a number, best or latest) to a file, with its lineage entry as metadata.
+
+    The default is best. If the study's script reports no metrics, that is the latest model.
 
     The model is verified against its digest. Formats that need the task's network run the study's code, and so
     need this site's consent if that is another member's.

@@ -50,6 +50,11 @@ def fetch_summary(api: NodeApi, view: StudyView) -> ResultSummary:
     if summary.version is not None:
         return summary
 
+    if view.is_without_metrics:
+        raise OperatorError(
+            f"the study {view.name} has no figures, because its script reports no metrics; for its model, run "
+            f"p2pfl-node model export latest --study {view.name} --out {view.name}.safetensors"
+        )
     if view.state == "finished":
         cause = "training changed no weight" if view.has_unchanged_weights else "it ended without an evaluated model"
         raise OperatorError(

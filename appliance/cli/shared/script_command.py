@@ -8,8 +8,16 @@ import click
 
 from appliance.cli.shared.help_layout import Command
 from appliance.common.errors import OperatorError
+from appliance.study_setup.study_file import reject_notebook
 
 _WORDS_AFTER_SEPARATOR = "p2pfl.words_after_separator"
+
+watch_option = click.option(
+    "--watch", metavar="METRIC", help="The script's metric that selects the best model.  [default: loss]"
+)
+better_option = click.option(
+    "--better", type=click.Choice(["higher", "lower"]), help="Which values of a custom --watch metric are better."
+)
 
 
 class ScriptCommand(Command):
@@ -50,6 +58,7 @@ def split_words(words: Sequence[str], *, max_own: int) -> tuple[Sequence[str], S
 
 def locate_script(script: Path, bundle: Path | None) -> tuple[Path, str]:
     """Return the directory to bundle, by default the script's, and the script's path in it. Raises OperatorError."""
+    reject_notebook(script)
     if script.suffix != ".py":
         raise click.UsageError(f"unexpected argument {str(script)!r}; a script's name ends in .py")
     if not script.is_file():

@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from appliance.cli.shared.help_layout import Section
 from appliance.cli.shared.label_options import label_options
 from appliance.cli.shared.options import FILE, config_option
-from appliance.cli.shared.script_command import ScriptCommand
+from appliance.cli.shared.script_command import ScriptCommand, better_option, watch_option
 from appliance.cli.study import data_lookup
 from appliance.cli.study.code_options import code_options
 from appliance.cli.study.new_drafter import Drafter
@@ -99,7 +99,7 @@ _SECTIONS = [
     ),
     Section(
         title="Templates and your own code",
-        names=["--template", "--task", "--bundle", "--include", "--weights", "--rounds"],
+        names=["--template", "--task", "--bundle", "--include", "--weights", "--rounds", "--watch", "--better"],
         text="With SCRIPT, --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, and "
         "NAME.bundle gets a copy of them. --exclude PATH leaves some out. The files of --weights are not sent: "
         "this site's studies.code gets a copy, and NAME.files has them for the other sites.",
@@ -238,6 +238,8 @@ _SECTIONS = [
 )
 @code_options
 @click.option("--rounds", type=click.IntRange(min=1), help="The number of rounds, without early stopping.")
+@watch_option
+@better_option
 @click.option(
     "--data",
     "datasets",

@@ -18,7 +18,7 @@ from appliance.drafting.draft import Draft
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import draft_from_study
 from appliance.drafting.from_result import draft_evaluation
-from appliance.drafting.script_choices import choose_arguments, choose_rounds
+from appliance.drafting.script_choices import choose_arguments, choose_rounds, choose_watch, report_default_rounds
 from appliance.drafting.site_choice import choose_sites
 from appliance.drafting.study_text import Target
 from appliance.drafting.threshold_choice import choose_threshold
@@ -78,7 +78,10 @@ class Drafter:
         if self.images is None:  # a classifier's draft has pinned its own weights
             draft = options.code.attach_weights(draft, self.out, self._code_dir)
         draft = choose_arguments(draft, options.arguments, self.out, self._protocol)
+        draft = choose_watch(draft, options.watch, self.out)
         draft = choose_rounds(draft, options.rounds, self.out)
+        if options.rounds is None and options.source is None:
+            draft = report_default_rounds(draft, self.out)
         draft = choose_sites(
             draft, options.sites, self.out, validation_only=options.validation_only, is_copy=options.source is not None
         )

@@ -13,6 +13,8 @@ from appliance.cli.shared.label_options import LabelOptions
 from appliance.cli.shared.options import is_given
 from appliance.cli.shared.script_command import locate_script, split_words
 from appliance.cli.study.code_options import CodeOptions
+from appliance.drafting.script_choices import parse_watch
+from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.settings import IMAGE_TASK
 
 _MIN_EPSILON = 0.05
@@ -77,6 +79,7 @@ class NewOptions:
     has_script: bool
     arguments: Sequence[str] | None
     rounds: int | None
+    watch: MetricSpec | None
     source: Path | None
     evaluated: str | None
     datasets: tuple[str, ...]
@@ -122,6 +125,7 @@ class NewOptions:
             has_script=bool(scripts),
             arguments=arguments,
             rounds=values["rounds"],
+            watch=parse_watch(values["watch"], values["better"]),
             source=values["source"],
             evaluated=values["evaluated"],
             datasets=values["datasets"],

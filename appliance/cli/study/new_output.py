@@ -37,8 +37,8 @@ _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12
 _MAX_SHOWN_IN_DIRECTORY = 3
 _INITIAL_MODEL_NOTE = (
-    "all members get the initial weights and buffers of the site that starts the study, so they must not come from "
-    "its data or from a private checkpoint"
+    "all members get the initial weights and buffers of the site that starts the study, except those in local=, so "
+    "they must not come from its data or from a private checkpoint"
 )
 
 

@@ -19,6 +19,8 @@ from appliance.cli.shared.result_tables import print_tables
 from appliance.cli.shared.summary_output import is_on_table, print_site_weights, print_summary
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.config.config import load
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
@@ -52,6 +54,8 @@ def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None
         api = NodeApi(load(file).state)
         details = api.study(name, archived=True)
 
+    for text in details.view.notices:
+        click.echo(wrap(escape_unprintable(text), indent=2, width=80), err=True)
     if details.view.kind.has_model:
         _model_result(api, details, folder, as_json=as_json)
     else:

@@ -292,7 +292,7 @@ def _print_outcome(api: NodeApi, view: StudyView) -> None:
         _print_model(api, view)
 
     for note in view.notes:
-        click.echo(wrap(escape_unprintable(note), width=80), err=True)
+        click.echo(wrap(escape_unprintable(note), indent=2, width=80), err=True)
     if absent := describe_absent_sites(view):
         click.echo(textwrap.fill(absent, width=80, subsequent_indent="  ", break_on_hyphens=False))
 
@@ -302,6 +302,8 @@ def _print_model(api: NodeApi, view: StudyView) -> None:
         print_best_model(api, view)
     elif view.model is not None and (view.data.validation_changes or view.has_unchanged_weights):
         click.echo(f"latest model: version {view.model.version}")  # a note says why none is the best
+    elif view.model is not None and view.is_without_metrics:
+        click.echo(f"latest model: version {view.model.version}")
     elif view.model is not None:
         click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
 
@@ -407,6 +409,8 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
         if _needs_notice(problem, status, view):
             yield problem.key, _describe_problem(problem)
     yield from _data_notices(status, view.name)
+    for text in view.notices:
+        yield text, _wrap_prose(text)
 
     if view.grace_left_s:
         yield ("grace", *view.grace_left_s), [f"{view.name} is {_describe_grace(view)}"]

@@ -11,6 +11,7 @@ from appliance.common.ids import Digest, StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.runtime.script_reports import ScriptReports
+from appliance.federation.storage.data_reports import DataReportStore
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem, SitePrograms
 from appliance.site.work_orders import Assignment, FollowedStudy, IdlePolicy, ServerAppOutcome, SiteInfo, WorkResult
@@ -48,6 +49,7 @@ class SiteTrainer(Protocol):
     failed_attempts: dict[StudyName, int]
     readiness: Readiness
     scripts: ScriptReports
+    data_reports: DataReportStore | None
 
     @property
     def device(self) -> str: ...

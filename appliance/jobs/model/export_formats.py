@@ -28,6 +28,7 @@ from appliance.protocol.expectations import describe_expectations
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.sdk.views.models import LineageEntry
+from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.tied_tensors import find_tied
 from appliance.study_setup.exported_model import converted_metadata
 from appliance.study_setup.initial_schema import model_schema
@@ -94,6 +95,8 @@ class Export:
         """
         task_type(self.study.task).validate_export(self.study, self.form)
         self.notes += export_notes(self.study.task)
+        if self._local_entries:
+            self.notes.append(self._describe_local_entries())
         if self._expected_inputs:
             self.notes.append(self._expected_inputs)
         if self._monotone and self.form != "committed":  # the signed bytes are evidence, also of a fault
@@ -165,6 +168,16 @@ class Export:
         verify_constraints(forest, self._monotone, columns.numbers)
         sentences = "; ".join(describe_constraints(self._monotone, columns))
         self.notes.append(f"Verified in every tree of the global model: {sentences}.")
+
+    def _describe_local_entries(self) -> str:
+        entries = ", ".join(self._local_entries)
+        text = (
+            f"The export lacks what the script keeps at each site with local=: {entries}. For a site's whole model, "
+            "save it in the script, after the loop."
+        )
+        if self.form != "peft":
+            text += " Load this file with load_state_dict(..., strict=False)."
+        return text
 
     def _can_add_local_layers(self) -> bool:
         """Return whether the task has local layers, and the format can hold them."""
@@ -305,6 +318,15 @@ class Export:
             "range: pass a value outside its range as missing, as p2pfl_node.read_features does."
         )
 
+    @functools.cached_property
+    def _local_entries(self) -> tuple[str, ...]:
+        if not task_type(self.study.task).runs_program:
+            return ()
+        try:
+            return ScriptMetadata.decode(read_metadata(self.model)).local
+        except RemoteError:
+            return ()  # another site has written the record, which must not prevent an export
+
     @property
     def _monotone(self) -> dict[str, Direction]:
         if not self.study.kind.sums_histograms:
@@ -364,6 +386,8 @@ class Export:
         }
         if self._schema:
             metadata["schema"] = self._schema
+        if self._local_entries:
+            metadata["local"] = self._local_entries
         if self.source:
             metadata["source"] = self.source
         if self.study.task.threshold is not None:

@@ -1,4 +1,4 @@
-"""The part of ``p2pfl-node simulate`` that asks a script for its number of epochs."""
+"""The part of ``p2pfl-node simulate`` that asks a script for its number of rounds."""
 
 import tempfile
 from pathlib import Path
@@ -13,12 +13,13 @@ from appliance.jobs.simulation.training_job import site_setups
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
-from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
+from appliance.site.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
 
 
 class ScriptEpochsJob(Job[int], frozen=True):
-    """Runs a script at the first site until it has an initial model. The result is its ``epochs``; 0 if it has none.
+    """Runs a script at the first site until it has an initial model. The result is the number of rounds for it.
 
+    That is its ``epochs``, or the default for a script that counts steps, or else 0.
     A running program's study can't change, so the simulation starts the script again.
     """
 
@@ -47,5 +48,5 @@ class ScriptEpochsJob(Job[int], frozen=True):
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache:
             model = Simulation(study, setups, Path(cache), bundle=self.bundle).initial_model
 
-        epochs = read_metadata(model).get(SCRIPT_EPOCHS_KEY, "")
-        return int(epochs) if epochs.isdecimal() else 0
+        script = ScriptMetadata.decode(read_metadata(model))
+        return DEFAULT_STEP_ROUNDS if script.counts_steps else script.epochs

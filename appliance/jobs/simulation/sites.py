@@ -18,6 +18,7 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
         is_partition: whether the sites are parts of one source.
         code_dir, python: the values of ``--code`` and ``--python``, which override the settings in a node.toml.
         installed: the name of the site that is this machine's installed node; None if no site is.
+        allows_any_metric: whether the sites' script may lack a loss and the monitored metric, which nothing then uses.
     """
 
     names: list[str]
@@ -27,6 +28,7 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
     code_dir: Path | None = None
     python: Path | None = None
     installed: str | None = None
+    allows_any_metric: bool = False
 
     def inputs(self, study: Study) -> Inputs:
         """Return the paths that the job needs, except the paths that the trainer service can already read."""

@@ -146,6 +146,7 @@ def site_setups(study: Study, sites: SimulatedSites) -> Iterator[SiteSetup]:
             datasets={study.task.data: data},
             machine=Machine(python=sites.python),
             code_dir=sites.code_dir,
+            allows_any_metric=sites.allows_any_metric,
         )
 
     code_dir = sites.code_dir and sites.code_dir.absolute()  # a dataset's links change the working directory
@@ -161,4 +162,5 @@ def site_setups(study: Study, sites: SimulatedSites) -> Iterator[SiteSetup]:
             machine=replace(config.trainer, python=python_path),
             code_dir=code_dir or config.studies.code,
             trainer_dir=trainer_dir(config),
+            allows_any_metric=sites.allows_any_metric,
         )

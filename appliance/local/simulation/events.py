@@ -19,6 +19,8 @@ class Events:
         unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
         removed_samples: by site, the number of validation samples left out because they trained the initial model.
         row_notes: with ``rounds.rows``, which rows each site has evaluated.
+        notices: the notices of each site's program.
+        metric_names: the metrics that programs have reported by name. A loss that is not among them is a substitute.
         may_overlap: whether some site can't tell which of its validation samples trained the initial model.
         pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
         best_round: the round that produced the best model, if ``rounds.patience`` ended the run.
@@ -31,6 +33,8 @@ class Events:
     unaccounted: dict[NodeName, float] = field(default_factory=dict)
     removed_samples: dict[NodeName, int] = field(default_factory=dict)
     row_notes: dict[NodeName, list[str]] = field(default_factory=dict)
+    notices: dict[NodeName, list[str]] = field(default_factory=dict)
+    metric_names: list[str] = field(default_factory=list)
     may_overlap: bool = False
     pause: str = ""
     best_round: int | None = None

@@ -172,6 +172,9 @@ class SimulatedLeader:
             self.events.removed_samples[site] = submission.removed_samples
         if submission.value_counts and order.study.trains_at(site):
             self._value_counts[site] = submission.value_counts, update_weight(order.study, submission.result.samples)
+        if submission.notices:
+            self.events.notices[site] = list(submission.notices.values())
+        self.events.metric_names += [name for name in submission.metric_names if name not in self.events.metric_names]
         if submission.may_overlap:
             self.events.may_overlap = True
 

@@ -20,6 +20,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
@@ -65,6 +66,8 @@ class ProgramSite:
         self._name = setup.name
         self._label = setup.label if label is None else label
         self._uses_terminal = uses_terminal
+        self._allows_any_metric = setup.allows_any_metric
+        self._notices: dict[str, str] = {}
         self._folder = folder
         self._models = ModelStore(folder / "models")
         self._updates = UpdateStore(folder / "update")
@@ -128,6 +131,7 @@ class ProgramSite:
         self._models.delete_marked()
 
         assignment = Assignment(order)
+        assignment.allows_any_metric = self._allows_any_metric
         waiter = threading.Thread(target=self._enqueue, args=(assignment,), daemon=True)
         waiter.start()
         try:
@@ -145,7 +149,14 @@ class ProgramSite:
 
         weights = self._updates.weights.require(result.digest, "the program's result")
         self._updates.discard_weights(result.digest)
-        return Submission(result=result, weights=weights, may_overlap=assignment.overlap == "unknown")
+        self._notices = merge_notices(self._notices, assignment.notices)
+        return Submission(
+            result=result,
+            weights=weights,
+            may_overlap=assignment.overlap == "unknown",
+            notices=self._notices,
+            metric_names=assignment.metric_names,
+        )
 
     def _run_program(self, assignment: Assignment) -> None:
         """Keep the program running until the assignment is done. Raises OperatorError if the program fails."""

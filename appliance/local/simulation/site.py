@@ -24,6 +24,7 @@ class SiteSetup:
     Attributes:
         trainer_dir: the real trainer's state directory, which is only ever read.
         alias: what messages call the site instead of ``name``, such as the name of its table.
+        allows_any_metric: see ``Assignment``.
     """
 
     name: NodeName
@@ -32,6 +33,7 @@ class SiteSetup:
     code_dir: Path | None = None
     trainer_dir: Path | None = None
     alias: str = ""
+    allows_any_metric: bool = False
 
     @property
     def label(self) -> str:
@@ -46,6 +48,7 @@ class Submission:
         may_overlap: whether the validation set may have samples that trained the initial model.
         removed_samples: the number of validation samples that are left out, because they trained the initial model.
         row_notes: see ``SampleHistory.describe_rows``.
+        notices, metric_names: see ``Assignment``.
     """
 
     result: WorkResult
@@ -54,6 +57,8 @@ class Submission:
     removed_samples: int = 0
     row_notes: list[str] = field(default_factory=list)
     value_counts: ValueCounts = field(default_factory=dict)
+    notices: Mapping[str, str] = field(default_factory=dict)
+    metric_names: tuple[str, ...] = ()
 
 
 class SiteTrainer(Protocol):

@@ -58,6 +58,18 @@ class ConvertedReport:
     warnings: tuple[str, ...] = ()
 
 
+def reported_names(report: MetricsReport) -> tuple[MetricName, ...]:
+    """Return the names that a study gives to a report's metrics. Raises RemoteError."""
+    return tuple(_study_names(report.metrics).values())
+
+
+def with_placeholder_loss(report: MetricsReport) -> MetricsReport:
+    """Add a loss of 0 to a report that has neither a loss nor an accuracy. Raises RemoteError."""
+    if set(reported_names(report)).isdisjoint(_LOSS_AND_ACCURACY):
+        return MetricsReport(samples=report.samples, metrics={**report.metrics, "loss": 0.0})
+    return report
+
+
 def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricName, ...]:
     """Return the names of a study's metrics, given the report for its initial model. Raises RemoteError."""
     values = _normalize(report.metrics, order)
@@ -208,14 +220,8 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
 
     Raises RemoteError.
     """
-    names = {given: _metric_name(given) for given in metrics}
-    for builtin, pattern in _ALIASES.items():
-        aliases = [given for given, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
-        if builtin not in names.values() and len(aliases) == 1:
-            names[aliases[0]] = builtin
-
     values: dict[MetricName, float | None] = {}
-    for given, name in names.items():
+    for given, name in _study_names(metrics).items():
         if name in values:
             raise RemoteError(f"metrics has two names for {name}: rename {given}")
         value = metrics[given]
@@ -230,9 +236,18 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
         choices = ", ".join(values) if values else "your metrics"
         raise RemoteError(
             f"metrics has no loss, no accuracy, and not the metric of rounds.watch ({order.study.rounds.watch}): add "
-            f"one, or set rounds.watch and rounds.better to choose among {choices}"
+            f"one, or set rounds.watch and rounds.better to choose among {choices} (study new: --watch and --better)"
         )
     return values
+
+
+def _study_names(metrics: Mapping[str, float | None]) -> dict[str, MetricName]:
+    names = {given: _metric_name(given) for given in metrics}
+    for builtin, pattern in _ALIASES.items():
+        aliases = [given for given, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
+        if builtin not in names.values() and len(aliases) == 1:
+            names[aliases[0]] = builtin
+    return names
 
 
 def _metric_name(given: str) -> MetricName:

@@ -15,6 +15,7 @@ from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.runtime.script_reports import ScriptReports
+from appliance.federation.storage.data_reports import DataReportStore
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.data_reports import DataReport
@@ -69,6 +70,7 @@ class WorkQueue:
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
         readiness: whether this site can run each study that it has approved.
         program_data: the trainer's report on the data of the script or app that it runs, by the study's digest.
+        data_reports: where the programs' notices are stored. The node sets it; ``check`` and ``simulate`` have none.
         scripts: the trainer's reports on the bundles' scripts.
         lacks_sandbox: whether the trainer service has reported that systemd did not apply its mounts.
     """
@@ -103,6 +105,7 @@ class WorkQueue:
         self.failed_attempts: dict[StudyName, int] = {}
         self.readiness = Readiness()
         self.program_data: dict[Digest, DataReport] = {}
+        self.data_reports: DataReportStore | None = None
         self.scripts = ScriptReports(clock)
         self.lacks_sandbox = False
 

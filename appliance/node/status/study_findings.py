@@ -12,11 +12,13 @@ from appliance.federation.studies.site_metrics import MIN_VOTING_SITES
 from appliance.federation.studies.site_outliers import find_outliers
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
 from appliance.node.status.problem_views import report
-from appliance.protocol.metrics import ACCURACY
+from appliance.protocol.metrics import ACCURACY, LOSS, describe_deterioration
 from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.study import Study
 from appliance.sdk.views.problems import ProblemView
+from appliance.task_types.registry import task_type
+from appliance.task_types.script import Script
 
 RECENT_ROUNDS = 3
 """A limited update is reported for this many rounds. Missing metrics are reported after this many rounds."""
@@ -48,6 +50,8 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
             notes.append(f"{finding.what} {finding.todo}")
         else:
             problems.append(finding)
+    elif deterioration := _describe_deterioration(state):
+        notes.append(deterioration)
     notes.extend(_report_notes(state, members))
 
     are_roles_known = state.initial.task or state.initial.has_roles
@@ -59,6 +63,34 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
     if ignores_noise and state.trained_rounds > 1:
         notes.append(f"{study.name} started before protocol 3, so DP noise can decide which model is its best.")
     return problems, notes
+
+
+def is_without_metrics(state: StudyState) -> bool:
+    """Return whether a script trains without metrics: it has declared none with its initial model, nor sent any."""
+    study = state.study
+    if not isinstance(task_type(study.task), Script) or study.is_evaluation_only:
+        return False
+    return not (state.initial.metrics or state.initial.classes or state.lineage.last_evaluated)
+
+
+def _describe_deterioration(state: StudyState) -> str:
+    """Compare the last model of a program's finished study with the initial one, on the same validation set."""
+    study = state.study
+    if state.state != "finished" or not task_type(study.task).runs_program:
+        return ""
+    if study.privacy.epsilon is not None or state.progress.data.validation_changes:
+        return ""
+
+    lineage = state.lineage
+    initial = lineage.get_metrics(state.untrained_versions)
+    if initial is None or lineage.last_evaluated is None or lineage.head is None:
+        return ""
+    evaluated, last = lineage.last_evaluated
+    if evaluated.digest != lineage.head.digest or initial.samples != last.samples:
+        return ""
+
+    metric = study.rounds.monitored_metric
+    return describe_deterioration(LOSS if metric.get_value(last) is None else metric, initial, last)
 
 
 def pause_problems(state: StudyState, problem: Problem) -> Iterator[ProblemView]:
@@ -154,7 +186,8 @@ def _metric_problems(state: StudyState) -> Iterator[ProblemView]:
     watched = study.rounds.monitored_metric
     evaluations = [model.judged for model in recent if model.judged is not None]
     if not evaluations:
-        if not _may_have_final_metrics(state):
+        is_intended = is_without_metrics(state) and not study.rounds.patience
+        if not is_intended and not _may_have_final_metrics(state):
             yield _no_metrics_problem(study)
     elif all(metrics.loss >= DIVERGED_LOSS for metrics in evaluations):
         yield report(table.DIVERGED, study=study.name)

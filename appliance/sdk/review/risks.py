@@ -139,8 +139,7 @@ def result_risks(study: Study) -> Iterator[str]:
         yield "A faulty site can distort the histograms' ranges and new trees, but can't change finished trees."
     if study.computes_last_layer:
         yield "The sums for the last layer have no norm limits, so one faulty site can ruin that layer."
-    if study.privacy.epsilon is None:
-        yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."
+    yield from _rollback_risks(study)
     if study.privacy.exchange != "sum":
         if not study.aggregation.spec.is_robust:
             yield f"{_NO_NORM_LIMITS} and no robust strategy, so one faulty site can ruin the model."
@@ -211,3 +210,10 @@ def _may_repeat(study: Study, other: Study) -> bool:
     # A file's name says nothing about its content, which may be any model of the other study.
     is_file = not study.initial.startswith(STUDY_REF_PREFIX)
     return is_file or study.initial in (other.initial, f"{STUDY_REF_PREFIX}{other.name}")
+
+
+def _rollback_risks(study: Study) -> Iterator[str]:
+    if study.aggregation.most_drop == 1:
+        yield "A worse model is not rolled back automatically (aggregation.most_drop)."
+    elif study.privacy.epsilon is None:
+        yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."

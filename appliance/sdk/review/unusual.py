@@ -10,6 +10,7 @@ from appliance.protocol.settings import Delivery, Privacy
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.inputs import Inputs
 from appliance.task_types.registry import task_type
+from appliance.task_types.script import Script
 
 MAX_USUAL_EPSILON = 8
 
@@ -80,5 +81,5 @@ def _unusual_training(study: Study) -> Iterator[str]:
         yield "It has no last round, and trains until it is stopped."
     if not study.aggregation.attackers and not study.kind.sums_histograms:
         yield "One faulty site can ruin the model (attackers = 0)."
-    if study.aggregation.most_drop == 1:
+    if study.aggregation.most_drop == 1 and not isinstance(task_type(study.task), Script):
         yield "A worse model is never rolled back (most_drop = 1)."

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.common.ids import start_id
 from appliance.evidence import check
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.operator_requests import SetStudyState
@@ -145,3 +146,22 @@ async def test_study_has_no_best_model_after_all_sites_have_edited_all_rows(tmp_
         view = (await finish_first_study(cluster)).view
         assert [data.lacks_validation for data in view.data.sites.values()] == [True, True, True]
         assert view.best is None
+
+
+@on_virtual_time
+async def test_notices_stay_at_their_site_through_a_restart_until_the_study_is_deleted(tmp_path):
+    async with running(tmp_path, **plan(tmp_path, "sum", 3, {}, {}, {})) as cluster:
+        details = await finish_first_study(cluster)
+        assert not sites_that_know_the_count(cluster)
+        reports = cluster["node1"]._services.trainer.data_reports
+        reports.add_notices(start_id(details.digest, details.at), {"key": "777 rows"})
+        assert sites_that_know_the_count(cluster) == ["node1"]
+
+        await cluster.stop("node1")
+        cluster.start("node1")
+        await cluster.run(5)
+        assert sites_that_know_the_count(cluster) == ["node1"]
+        assert "777" not in str(cluster["node1"].status().studies[0].shared_notes)
+
+        await submit_request(cluster, "node0", SetStudyState(details.view.name, "delete"))
+        await cluster.until(lambda: not cluster["node1"]._services.trainer.data_reports.notices)

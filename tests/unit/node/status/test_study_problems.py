@@ -9,11 +9,12 @@ from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
 from appliance.node.status.cluster_health import spare_sites
 from appliance.node.status.data_warnings import DataWarning, data_fault
-from appliance.node.status.study_findings import study_findings
+from appliance.node.status.study_findings import is_without_metrics, study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
 from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
-from appliance.protocol.settings import Aggregation, Rounds
+from appliance.protocol.settings import Aggregation, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel, Study
+from appliance.sdk.model_versions import resolve_alias
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import SiteView, StallView
 from tests.end_to_end.browser.scenes import NODES, healthy, study
@@ -60,6 +61,35 @@ def test_settings_without_effect_are_problems_after_three_rounds() -> None:
     assert kinds(trained(Rounds(watch="auroc"))) == ["watch-undefined"]
     assert kinds(trained(judged=Metrics(0.0, 1e15 / 3, 100))) == ["diverged"]
     assert kinds(trained(judged=Metrics(0.0, 0.3, 100))) == [], "a task without an accuracy"
+
+
+def of_script(state: StudyState, metrics: tuple[str, ...] = ()) -> StudyState:
+    script = replace(state.study, task=TaskSettings(name="script"))
+    return StudyState(script, replace(state.initial, metrics=metrics), "node0", 0.0, models=state.lineage.models)
+
+
+def test_a_script_that_declares_no_metrics_is_not_told_to_get_some() -> None:
+    state = trained(judged=None)
+    assert is_without_metrics(of_script(state))
+    assert study_findings(of_script(state), 3) == ([], [])
+    assert len(study_findings(of_script(state, ("dice",)), 3)[1]) == 1
+    assert kinds(of_script(trained(Rounds(patience=2), None))) == ["no-metrics"]
+    assert not is_without_metrics(of_script(trained()))
+
+
+def test_the_best_model_of_a_study_without_metrics_is_the_latest() -> None:
+    view = replace(study("digits"), model=healthy().model, best=None, is_without_metrics=True)
+    assert resolve_alias("best", view) == view.model.version
+
+
+@pytest.mark.parametrize(("loss", "notes"), [(0.2, 0), (0.3, 0), (0.4, 1)])
+def test_a_finished_script_has_a_note_if_its_last_model_is_worse_than_the_initial_one(loss: float, notes: int) -> None:
+    template = of_script(trained(Rounds(watch="loss")))
+    *models, last = template.lineage.models
+    final_evaluation = replace(last, judged=Metrics(0.9, loss, 100), updates=0, digest=last.base)
+    state = StudyState(template.study, template.initial, "node0", 0.0, models=[*models, final_evaluation])
+    state.state = "finished"
+    assert len(study_findings(state, 3)[1]) == notes
 
 
 def with_digests(contents: str, study: Study | None = None) -> StudyState:
