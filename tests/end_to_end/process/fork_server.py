@@ -1,10 +1,11 @@
-"""Imports the product once, and forks a ``p2pfl-node`` command for each request of ``forked_command.py``.
+"""Imports the product once, and forks a ``p2pfl-node`` command or a script for each request of ``forked_command.py``.
 
 Usage: python -m tests.end_to_end.process.fork_server SOCKET_FD MODULE...
 """
 
 import json
 import os
+import runpy
 import socket
 import sys
 
@@ -61,6 +62,16 @@ def apply_request(request, streams):
     sys.argv = ["p2pfl-node", *request["arguments"]]
 
 
+def run_script(path):
+    sys.argv[0] = path
+    sys.path[0] = os.path.dirname(path)
+    runpy.run_path(path, run_name="__main__")
+
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(0)  # unloading the libraries takes longer than a small script
+
+
 def main():
     descriptor, *modules = sys.argv[1:]
     for module in modules:
@@ -70,7 +81,10 @@ def main():
         request, streams = serve(connection)
 
     apply_request(request, streams)
-    run_command()
+    if "script" in request:
+        run_script(request["script"])
+    else:
+        run_command()
 
 
 if __name__ == "__main__":

@@ -66,13 +66,36 @@ class ForkedCommand(subprocess.Popen):
             "directory": os.path.abspath(directory or "."),
             "environment": {name: str(value) for name, value in environment.items()},
         }
+        modules = TRAINER_MODULES if arguments[0] in TRAINER_COMMANDS else NODE_MODULES
+        self._fork_child(modules, environment, request, pipes)
+
+    def _fork_child(self, modules, environment, request, pipes):
         stdin, _, _, stdout, _, stderr = pipes
         streams = [number if given == -1 else given for number, given in enumerate([stdin, stdout, stderr])]
-        modules = TRAINER_MODULES if arguments[0] in TRAINER_COMMANDS else NODE_MODULES
 
         self.pid = _fork(modules, _startup_variables(environment), request, streams)
         self._child_created = True
         self._close_pipe_fds(*pipes)
+
+
+class ForkedScript(ForkedCommand):
+    """Forks a Python script from a process that has imported ``modules``. Those imports don't see ``variables``."""
+
+    def __init__(self, command, modules, variables, **options):
+        self._modules = modules
+        self._variables = {name: str(value) for name, value in variables.items()}
+        super().__init__([str(part) for part in command], **options)
+
+    def _execute_child(self, *parameters):
+        (script, *arguments), _, _, _, _, directory = parameters[:6]
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        request = {
+            "script": script,
+            "arguments": arguments,
+            "directory": os.path.abspath(directory or "."),
+            "environment": environment | self._variables,
+        }
+        self._fork_child(self._modules, environment, request, parameters[10:16])
 
 
 def run_forked(command, *, stderr=subprocess.PIPE, cwd=None, env=None) -> subprocess.CompletedProcess:
