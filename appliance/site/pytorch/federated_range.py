@@ -22,11 +22,11 @@ def federate(
     val_samples: int | None = None,
     keep: Sequence[Any] = (),
     epochs: int | range | None = None,
+    site: Path | str | None = None,
+    study: str | None = None,
     steps: int | range | None = None,
     local: LayerPatterns = (),
     same: Mapping[str, Any] | None = None,
-    site: Path | str | None = None,
-    study: str | None = None,
 ) -> Iterator[int]:
     """Replace ``range`` in a training loop, whose body trains ``model`` for one epoch, or for one step.
 

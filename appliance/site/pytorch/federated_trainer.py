@@ -30,10 +30,10 @@ def federate_trainer(
     train_samples: int,
     val_samples: int | None = None,
     keep: Sequence[Any] = (),
-    local: LayerPatterns = (),
-    same: Mapping[str, Any] | None = None,
     site: Path | str | None = None,
     study: str | None = None,
+    local: LayerPatterns = (),
+    same: Mapping[str, Any] | None = None,
 ) -> None:
     """Make the next ``trainer.fit`` of Lightning, or ``trainer.train`` of Hugging Face, take part in a study.
 
