@@ -1,5 +1,6 @@
 """A training program's model, as it declares it to ``Site.work``."""
 
+import contextlib
 import copy
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
@@ -98,8 +99,20 @@ class ProgramModel:
                 declared = declared.without_tied(_read_ties(base) if base else ties)
             arrays, metadata = declared.initial_tensors(untrained, memoryview(base) if base else None, self._metadata)
         except RemoteError as error:
-            raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
+            remedy = self._explain_local_tensors(base)
+            raise OperatorError(f"initial: this program trains another model: {error.reason}{remedy}") from None
         return EncodedWeights(arrays, metadata).copy()
+
+    def _explain_local_tensors(self, base: Content) -> str:
+        """Return the end of an error if a given model has other local tensors than this script; otherwise nothing."""
+        with contextlib.suppress(RemoteError):
+            given = ScriptMetadata.decode(read_metadata(base)).local
+            if given != ScriptMetadata.decode(self._metadata).local:
+                return (
+                    f"; that model was made with local={list(given)}. Use the same entries, or load its export in the "
+                    "script, with strict=False, instead of setting initial"
+                )
+        return ""
 
     def check(self, base: Content, study: Mapping[str, Any], *, compares_shapes: bool = True) -> list[str]:
         """Verify that a round's base model belongs to this program, and return warnings."""

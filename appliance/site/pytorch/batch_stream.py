@@ -1,6 +1,7 @@
 """The batches of a trainer that counts steps. They continue where the last round stopped, also after a restart."""
 
 import contextlib
+import itertools
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -25,8 +26,9 @@ class BatchStream:
         position: the number of batches that were taken from the present pass.
     """
 
-    def __init__(self, batches: Iterable[Any], loaders: Sequence[Any]) -> None:
-        """``loaders`` are those from which ``batches`` reads."""
+    def __init__(self, batches: Iterable[Any], loaders: Sequence[Any], limit: int | None = None) -> None:
+        """``loaders`` are those from which ``batches`` reads. A pass ends after ``limit`` batches, if it has more."""
+        self._limit = limit
         self._batches = batches
         self._loaders = loaders
         self._seed = torch.initial_seed()
@@ -87,7 +89,7 @@ class BatchStream:
                 if isinstance(generator := getattr(part, "generator", None), torch.Generator):
                     generator.manual_seed(seed)
 
-        iterator = iter(self._batches)
+        iterator = itertools.islice(self._batches, self._limit)
         for _ in range(self.position):
             if next(iterator, _END) is _END:
                 break

@@ -154,6 +154,12 @@ class FederatedLoop:
         for work in self._works(membership):
             round_ = Round.of_work(work)
             self._compare_scripts(round_.script or self._script)
+            if self._script.local and work.study["initial"]:
+                self._notices.add(
+                    "initial-local",
+                    "the study's initial model lacks the tensors of local=, so they begin as this script builds them. "
+                    "Unless it loads those that this site has trained, the first metrics are those of untrained layers",
+                )
             self._ranks.broadcast(round_, Round)
             yield round_
         self._ranks.broadcast(None, Round)

@@ -32,6 +32,8 @@ class _StepCount:
     def load_state_dict(self, state: dict[str, int]) -> None:
         self._trainer.state.global_step = state["global_step"]
         self._trainer._globalstep_last_logged = state["global_step"]  # the logged loss is a mean since this step
+        self._trainer._initial_global_step = state["global_step"]  # and so is the returned one
+        self._trainer._total_loss_scalar = 0.0
 
 
 class _History:

@@ -7,35 +7,14 @@ With manual optimization and ``max_steps``, it also ends with a pass over the da
 import functools
 import math
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.batch_stream import BatchStream, set_epoch
 from appliance.site.pytorch.federated_loop import NO_METRICS
+from appliance.site.pytorch.lightning_checkpoints import GlobalCheckpoints, find_model_checkpoints, has_base
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
-
-_BEST_FIELDS = ("best_model_score", "best_model_path", "best_k_models", "kth_best_model_path", "kth_value")
-
-
-class _BestCheckpoints:
-    """The best models of the trainer's ``ModelCheckpoint``s, as an object to keep.
-
-    Their own state dict would be ignored in another directory, and a logger chooses a new one at each start.
-    """
-
-    def __init__(self, callbacks: Sequence[Any]) -> None:
-        self._callbacks = callbacks
-
-    def state_dict(self) -> dict[str, list[dict[str, Any]]]:
-        return {"best": [{name: getattr(each, name) for name in _BEST_FIELDS} for each in self._callbacks]}
-
-    def load_state_dict(self, state: dict[str, list[dict[str, Any]]]) -> None:
-        for callback, best in zip(self._callbacks, state["best"], strict=True):
-            # An interrupted round may have replaced the best checkpoint. Its repetition saves the new one again.
-            if not best["best_model_path"] or Path(best["best_model_path"]).exists():
-                vars(callback).update(best)
 
 
 class _RoundBatches:
@@ -49,10 +28,10 @@ class _RoundBatches:
 
     def __init__(self, trainer: Any) -> None:
         combined = trainer.fit_loop._combined_loader
-        self.stream = BatchStream(combined, combined.flattened)
         self.last_step = 0
         self.length = 1
         self.pass_length = None if math.isinf(trainer.num_training_batches) else int(trainer.num_training_batches)
+        self.stream = BatchStream(combined, combined.flattened, self.pass_length)
         self._trainer = trainer
 
     def __len__(self) -> int:
@@ -81,6 +60,7 @@ class LightningHooks:
     def attach(self, trainer: Any, rounds: TrainerRounds) -> None:
         self._rounds = rounds
         self._batches: _RoundBatches | None = None
+        self._pass_schedulers: list[tuple[Any, int]] = []
         self._first_step = 0
         self._progress = {"epoch": -1, "passes": 0}
         """The trainer's latest finished epoch, and the passes over the data for which its schedulers have stepped."""
@@ -113,7 +93,7 @@ class LightningHooks:
 
         checkpoint["epoch"] = 0
         checkpoint["global_step"] = 0
-        for callback in _model_checkpoints(trainer):  # their best model may not be from this study
+        for callback in find_model_checkpoints(trainer):  # their best model may not be from this study
             checkpoint.get("callbacks", {}).pop(callback.state_key, None)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -127,12 +107,11 @@ class LightningHooks:
         self._has_validation_set = trainer.enable_validation
         self._limit_val_batches = trainer.limit_val_batches
         trainer.limit_val_batches = 0
-        for callback in _model_checkpoints(trainer):
-            _save_only_after_validation(callback)
+        self._checkpoints = GlobalCheckpoints(trainer)
 
         trainer_state = {
             "progress": self._progress,
-            "best": _BestCheckpoints(_model_checkpoints(trainer)),
+            "checkpoints": self._checkpoints,
             "metrics": trainer.callback_metrics,  # a checkpoint may monitor one of the last epoch
         }
         if self._max_steps != -1:
@@ -161,7 +140,6 @@ class LightningHooks:
         self._rounds.plan_steps(range(self._first_step, last_step))
         trainer.fit_loop.max_epochs = -1
 
-        self._pass_schedulers = []
         for config in trainer.lr_scheduler_configs:
             if config.interval == "epoch" and module.automatic_optimization:
                 self._pass_schedulers.append((config, config.frequency))
@@ -227,39 +205,56 @@ class LightningHooks:
             _set_progress(trainer, ready=finished + 1, started=finished + 1, completed=finished)
 
         callbacks = trainer.callbacks
-        checkpoints = _model_checkpoints(trainer)
-        trainer.callbacks = [each for each in callbacks if not _has_base(each, "WeightAveraging")]  # it swaps weights
-        if not has_trained:
-            trainer.callbacks = [each for each in trainer.callbacks if each not in checkpoints]
+        trainer.callbacks = [each for each in callbacks if not has_base(each, "WeightAveraging")]  # it swaps weights
 
         metrics = NO_METRICS
         if self._has_validation_set:
+            earlier = dict(trainer.callback_metrics)
             trainer.limit_val_batches = self._limit_val_batches
-            metrics = _validate(trainer)
+            results = _validate(trainer)
             trainer.limit_val_batches = 0
-        elif has_trained:
-            for callback in checkpoints:
-                callback.on_validation_end(trainer, module)
+
+            logged = {name: value for name, value in trainer.callback_metrics.items() if value is not earlier.get(name)}
+            metrics = _select_metrics(results, logged)
+            self._step_plateau_schedulers(trainer, module, logged, has_trained=has_trained)
+
+        if has_trained:
+            self._checkpoints.save(finished + 1)
         trainer.callbacks = callbacks
         return metrics
 
+    def _step_plateau_schedulers(
+        self, trainer: Any, module: Any, logged: Mapping[str, Any], *, has_trained: bool
+    ) -> None:
+        """Step them once for each validation. In each epoch, the repeated value would look like a plateau."""
+        for config in trainer.lr_scheduler_configs:
+            if not module.automatic_optimization or not config.reduce_on_plateau or config.monitor not in logged:
+                continue
 
-def _validate(trainer: Any) -> dict[str, Any]:
-    """Return what the validation loop logs. ``trainer.validate`` can't run inside ``trainer.fit``."""
-    earlier = dict(trainer.callback_metrics)
+            config.frequency = sys.maxsize
+            self._pass_schedulers = [entry for entry in self._pass_schedulers if entry[0] is not config]
+            if has_trained:
+                module.lr_scheduler_step(config.scheduler, logged[config.monitor])
+
+
+def _validate(trainer: Any) -> list[dict[str, Any]]:
+    """Return the results for each loader. ``trainer.validate`` can't run inside ``trainer.fit``."""
     trainer.validating = True
-    results = trainer.fit_loop.epoch_loop.val_loop.run()
+    results: list[dict[str, Any]] = trainer.fit_loop.epoch_loop.val_loop.run()
     trainer.training = True
+    return results
 
+
+def _select_metrics(results: list[dict[str, Any]], logged: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the study's metrics. Unlike ``results``, ``logged`` has what is logged with ``logger=False``."""
     metrics = {}
     for loader_metrics in results:
         metrics.update(loader_metrics)
 
-    # The results lack what is logged with logger=False.
     has_results = bool(metrics)
-    for name, value in trainer.callback_metrics.items():
-        is_new = value is not earlier.get(name) and not name.endswith("_epoch") and f"{name}_epoch" not in metrics
-        if is_new and (not has_results or name.endswith("loss")):
+    for name, value in logged.items():
+        is_repeated = name.endswith("_epoch") or f"{name}_epoch" in metrics
+        if not is_repeated and (not has_results or name.endswith("loss")):
             metrics.setdefault(name, value)
 
     if not metrics:
@@ -275,20 +270,3 @@ def _set_progress(trainer: Any, *, ready: int, started: int, completed: int) -> 
     progress.started = started
     progress.processed = started
     progress.completed = completed  # trainer.current_epoch
-
-
-def _model_checkpoints(trainer: Any) -> list[Any]:
-    return [callback for callback in trainer.checkpoint_callbacks if _has_base(callback, "ModelCheckpoint")]
-
-
-def _save_only_after_validation(checkpoint: Any) -> None:
-    """Let a ``ModelCheckpoint`` save when the model is the global one. An interval in steps or time becomes a round."""
-    checkpoint._save_on_train_epoch_end = False
-    if checkpoint._every_n_train_steps or checkpoint._train_time_interval:
-        checkpoint._every_n_train_steps = 0
-        checkpoint._train_time_interval = None
-        checkpoint._every_n_epochs = 1
-
-
-def _has_base(callback: object, name: str) -> bool:
-    return any(base.__name__ == name for base in type(callback).__mro__)

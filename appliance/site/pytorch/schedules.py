@@ -31,8 +31,8 @@ class EpochSchedule:
         return [range(epoch, epoch + 1) for epoch in epochs]
 
     def of_study(self, round_: Round) -> range:
-        """Return the epochs of all rounds. A study without a last round has as many as its starting site's script."""
-        if round_.last is not None:
+        """Return the epochs of all rounds. Without ``rounds.last``, or with 0, they are the starting site's own."""
+        if round_.last:
             return self._number(round_, range(round_.last * round_.epochs))
         return self._number(round_, range((round_.script or self.describe()).epochs))
 
@@ -42,6 +42,9 @@ class EpochSchedule:
 
     def check(self, round_: Round, notices: Notices) -> None:
         """Compare the script with the study, before the script has trained in it."""
+        if round_.last == 0:  # the study only evaluates
+            return
+
         epochs = self.of_study(round_)
         own = self._own
         if own.start != epochs.start:
@@ -51,12 +54,15 @@ class EpochSchedule:
                 "schedule differs from the starting site's. Start all sites from the same checkpoint, or from none",
             )
         elif self._has_count and round_.last is not None and len(epochs) != len(own):
-            notices.add(
-                "epochs",
+            text = (
                 f"the study trains {len(epochs)} epochs (rounds.last times training.epochs), and the script asks for "
-                f"{len(own)}, from epoch {own.start} on. The study decides; if the script's schedule depends on its "
-                "number, make the two equal",
+                f"{len(own)}. The study decides; if the script's schedule depends on its number, make the two equal"
             )
+            if own.start > 1:
+                text += (
+                    f". It begins with epoch {own.start}; if an old checkpoint causes that, remove it, and start anew"
+                )
+            notices.add("epochs", text)
 
     def summarize(self, _: Round) -> str:
         return ""

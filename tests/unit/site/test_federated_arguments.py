@@ -11,6 +11,7 @@ from torch import nn
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
 from appliance.site.program_model import ProgramModel
+from appliance.site.pytorch.batch_stream import BatchStream
 from appliance.site.pytorch.kept_state import KeptObjects
 from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
 from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata, digest_value
@@ -234,3 +235,24 @@ def test_evaluate_changes_kept_objects_once_for_each_global_model(tmp_path, fata
             run_until(study, fatal_epoch, evaluate=evaluate, val_samples=20, keep=[state], epochs=3)
 
     assert state["evaluations"] == 4
+
+
+def test_initial_model_with_other_local_entries_is_rejected_with_that_cause():
+    state = nn.Linear(2, 2).state_dict()
+    earlier = ProgramModel(state, metadata=ScriptMetadata().encode()).initial_model(b"")
+    later = ProgramModel({"weight": state["weight"]}, metadata=ScriptMetadata(local=("bias",)).encode())
+    with pytest.raises(OperatorError, match=r"local=\[\]"):
+        later.initial_model(earlier)
+
+
+def test_local_tensors_of_a_study_with_an_initial_model_get_a_notice(tmp_path, notices):
+    with OneSiteStudy(tmp_path, [1], initial="study:earlier").running() as study:
+        run_until(study, None, local="bias")
+
+    assert notices == {"initial-local"}
+
+
+def test_stream_ends_each_pass_at_its_limit():
+    stream = BatchStream(range(5), [], limit=2)
+    assert [stream.next_batch() for _ in range(5)] == [0, 1, 0, 1, 0]
+    assert stream.passes == 2

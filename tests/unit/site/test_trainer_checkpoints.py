@@ -89,6 +89,8 @@ class Script:
 
 
 class Lightning(Script):
+    further_callbacks = ()
+
     def run(self, study, *, epochs=None, steps=-1, checkpoint=None, stops_early=False, interval="step"):
         lightning = importlib.import_module("lightning.pytorch")
         script = self
@@ -112,6 +114,7 @@ class Lightning(Script):
         callbacks = [
             lightning.callbacks.ModelCheckpoint("best", monitor=monitor),
             lightning.callbacks.ModelCheckpoint("output", every_n_train_steps=1, save_top_k=-1),
+            *self.further_callbacks,
         ]
         if stops_early:
             callbacks.append(lightning.callbacks.EarlyStopping("val_loss", patience=1))
@@ -282,6 +285,42 @@ def test_plateau_scheduler_follows_the_global_model_through_restarts(tmp_path, l
 
     assert script.rates[::3] == pytest.approx([1e-3, 1e-3, 5e-4, 2.5e-4])
     assert_same(killed.final, calm.final)
+
+
+def test_plateau_scheduler_steps_once_in_a_round_of_several_epochs(tmp_path, library):
+    script = library(create_scheduler=lambda optimizer, _: ReduceLROnPlateau(optimizer, factor=0.5, patience=0))
+    with HalvingStudy(tmp_path, [1, 2, 3], epochs=2).running() as study:
+        script.run(study, epochs=6, interval="epoch")
+
+    assert script.rates[::3] == pytest.approx([1e-3] * 4 + [5e-4] * 2)
+
+
+def test_trainer_takes_part_in_a_study_that_only_evaluates(tmp_path, library, notices):
+    study = HalvingStudy(tmp_path, [0])
+    study._rounds = []
+    with study.running():
+        script = library().run(study, epochs=2)
+
+    assert (len(script.validated), script.rates, notices) == (2, [], set())
+
+
+def test_lightning_saves_the_same_files_with_and_without_restarts(tmp_path):
+    def run(name, fatal_steps):
+        with HalvingStudy(tmp_path / name, [1, 2, 3], epochs=2).running() as study:
+            for fatal_step in fatal_steps:
+                script = Lightning(fatal_step=fatal_step)
+                checkpoint = importlib.import_module("lightning.pytorch.callbacks").ModelCheckpoint
+                script.further_callbacks = [
+                    checkpoint(name, "best", save_last=True),
+                    checkpoint(name, every_n_epochs=3, save_top_k=-1),
+                ]
+                with contextlib.suppress(KilledError):
+                    script.run(study, epochs=6)
+        return {path.name: Lightning.read_weight(path) for path in Path(name).iterdir()}
+
+    calm = run("calm", [None])
+    assert sorted(calm) == ["best.ckpt", "epoch=3-step=12.ckpt", "epoch=5-step=18.ckpt", "last.ckpt"]
+    assert_same(run("killed", [7, 7, None]), calm)
 
 
 def test_lightning_with_steps_takes_a_pass_over_the_data_for_a_schedulers_epoch(tmp_path):
