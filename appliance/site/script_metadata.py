@@ -15,7 +15,7 @@ from appliance.common.errors import OperatorError, RemoteError
 SCRIPT_EPOCHS_KEY = "script_epochs"
 """The script's own number of epochs, or 0. Release 0.7 records only this key."""
 _SCRIPT_KEY = "script"
-_FORMAT = "p2pfl-node script 1"
+_FORMAT = "p2pfl script 1"
 
 DEFAULT_STEP_ROUNDS = 20
 """The rounds of a script that counts steps, if nobody has chosen their number."""
