@@ -34,6 +34,10 @@ class _RoundBatches:
         self.stream = BatchStream(combined, combined.flattened, self.pass_length)
         self._trainer = trainer
 
+    @property
+    def finished_passes(self) -> int:
+        return self.stream.passes + (self.stream.position == self.pass_length)
+
     def __len__(self) -> int:
         return self.length
 
@@ -219,7 +223,7 @@ class LightningHooks:
             self._step_plateau_schedulers(trainer, module, logged, has_trained=has_trained)
 
         if has_trained:
-            self._checkpoints.save(finished + 1)
+            self._checkpoints.save(finished + 1 if self._batches is None else self._batches.finished_passes)
         trainer.callbacks = callbacks
         return metrics
 

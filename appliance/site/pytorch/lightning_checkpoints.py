@@ -32,9 +32,10 @@ class GlobalCheckpoints:
             callback.file_exists = functools.partial(self._is_taken, callback.file_exists)
 
     def save(self, finished_epochs: int) -> None:
-        """Save the model, for each callback whose interval has ended since the last call."""
+        """Save the model, for each callback whose interval has ended since the last call, or is at most a round."""
         for callback, interval in zip(self.callbacks, self._intervals, strict=True):
-            if interval and finished_epochs // interval > self._finished_epochs // interval:
+            has_ended = interval > 1 and finished_epochs // interval > self._finished_epochs // interval
+            if interval == 1 or has_ended:
                 callback._every_n_epochs = 1
                 callback.on_validation_end(self._trainer, self._trainer.lightning_module)
                 callback._every_n_epochs = 0
@@ -56,7 +57,7 @@ class GlobalCheckpoints:
             callback.last_model_path = last
             callback._last_global_step_saved = 0
             # An interrupted round may have replaced the best checkpoint. Its repetition saves the new one again.
-            if not best["best_model_path"] or Path(best["best_model_path"]).exists():
+            if not best["best_model_path"] or callback._fs.exists(best["best_model_path"]):
                 vars(callback).update(best)
 
     def _list_files(self) -> set[str]:

@@ -323,6 +323,16 @@ def test_lightning_saves_the_same_files_with_and_without_restarts(tmp_path):
     assert_same(run("killed", [7, 7, None]), calm)
 
 
+def test_lightning_with_steps_counts_passes_for_a_checkpoints_interval(tmp_path):
+    script = Lightning()
+    checkpoint = importlib.import_module("lightning.pytorch.callbacks").ModelCheckpoint
+    script.further_callbacks = [checkpoint("rare", "{step}", every_n_epochs=5, save_top_k=-1)]
+    with play(tmp_path, [1, 2, 3]) as study:
+        script.run(study, steps=30)
+
+    assert sorted(path.name for path in Path("rare").iterdir()) == ["step=20.ckpt", "step=30.ckpt"]
+
+
 def test_lightning_with_steps_takes_a_pass_over_the_data_for_a_schedulers_epoch(tmp_path):
     options = {"create_scheduler": lambda optimizer, _: StepLR(optimizer, 1, 0.5)}
     with play(tmp_path, [1, 2]) as study:
