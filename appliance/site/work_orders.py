@@ -293,6 +293,8 @@ class Assignment:
         last_contribution: ``RecordedStudy.last_round`` of a study with ``privacy.epsilon``, or 0 if there is none.
         committed_epsilon: the highest epsilon that the study's models record, from any site.
         fraction_done: the progress, 0 to 1.
+        advances: a counter that rises whenever the work advances, and never on a mere heartbeat. Only its changes
+            have a meaning.
         problem: a warning for the operator that does not stop the work, or empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
         data_problem: the kind of problem that the trainer has found in its data, if any.
@@ -313,6 +315,7 @@ class Assignment:
         self.last_contribution: Round = 0
         self.committed_epsilon = 0.0
         self.fraction_done = 0.0
+        self.advances = 0
         self.problem = ""
         self.data_report: DataReport | None = None
         self.data_problem: DataProblem | None = None
@@ -330,6 +333,12 @@ class Assignment:
     def is_done(self) -> bool:
         """Whether the work has completed, failed or been cancelled."""
         return self._result.done()
+
+    def record_fraction(self, fraction_done: float) -> None:
+        """Record the fraction that the trainer has reported. It falls if the trainer has restarted."""
+        if fraction_done > self.fraction_done:
+            self.advances += 1
+        self.fraction_done = fraction_done
 
     def wait(self) -> WorkResult | None:
         """Block and return the result, or None if the work was cancelled. Raises OperatorError if it failed."""

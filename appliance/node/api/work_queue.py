@@ -251,7 +251,7 @@ class WorkQueue:
 
         assignment = self.find(number)
         if assignment is not None:
-            assignment.fraction_done = fraction_done
+            assignment.record_fraction(fraction_done)
             assignment.problem = problem
             if fraction_done:
                 self._record_success(assignment)
