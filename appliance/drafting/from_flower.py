@@ -14,7 +14,7 @@ from appliance.drafting.bundle_selection import select_files
 from appliance.drafting.draft import Draft, PinnedFile
 from appliance.drafting.flower_job import RecordingJob
 from appliance.drafting.from_bundle import with_bundle
-from appliance.drafting.study_text import Target, comment, pair, render_head, render_privacy
+from appliance.drafting.study_text import Target, comment, pair, render_deadline, render_head, render_privacy
 from appliance.drafting.weights import find_omitted, find_weights, with_weights
 from appliance.drafting.weights_copy import linked_weights
 from appliance.jobs.local_site import LocalSite
@@ -318,7 +318,7 @@ def _render(name: str, plan: Plan, min_sites: int, target: Target) -> str:
     text += comment("The app has all hyperparameters. To change one, run study new again.")
 
     text += "\n[rounds]\n"
-    text += _render_rounds(plan, min_sites, target.members)
+    text += _render_rounds(plan, min_sites, target)
 
     text += "\n[aggregation]\n"
     if not is_fedavg(plan):
@@ -343,7 +343,7 @@ def _shares_norms(target: Target) -> bool:
     return target.members >= MIN_UPDATES and target.has_protocol_2
 
 
-def _render_rounds(plan: Plan, min_sites: int, members: int) -> str:
+def _render_rounds(plan: Plan, min_sites: int, target: Target) -> str:
     text = pair("last", len(plan["rounds"]) - 1, "as in the app")
 
     watch = _watched_metric(plan)
@@ -353,12 +353,12 @@ def _render_rounds(plan: Plan, min_sites: int, members: int) -> str:
         better = "lower" if _ERROR_METRIC.search(watch) else "higher"
         text += pair("better", better, "check this")
 
-    default_quorum = max(MIN_UPDATES, members // 2 + 1)
-    if default_quorum < min_sites <= members:
+    default_quorum = max(MIN_UPDATES, target.members // 2 + 1)
+    if default_quorum < min_sites <= target.members:
         text += pair("quorum", min_sites, "the strategy's minimum number of nodes")
 
     text += pair("interval_s", 0.0, "the minimum time between two rounds")
-    text += pair("deadline_s", 3600.0, "how long a round waits for a slow site")
+    text += render_deadline(3600.0, target)
     text += pair("grace_s", 120.0, "and for one that is down")
     return text
 

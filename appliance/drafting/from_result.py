@@ -162,6 +162,7 @@ def _rounds(trained: Rounds, *, uses_unseen_rows: bool) -> Rounds:
     return Rounds(
         last=0,
         deadline_s=trained.deadline_s,
+        max_training_s=trained.max_training_s,
         interval_s=0.0,
         watch=trained.watch,
         better=trained.better,

@@ -15,6 +15,7 @@ from appliance.protocol.study_kind import LDA_ROUNDS
 from appliance.protocol.versioning import (
     DATASET_RULES_VERSION,
     PROTOCOL_VERSION,
+    ROUND_EXTENSION_VERSION,
     SCHEMA_VERSION,
     SCRIPT_ARGUMENTS_VERSION,
     TABULAR_MODELS_VERSION,
@@ -23,6 +24,7 @@ from appliance.protocol.versioning import (
 
 _WIDTH = 80
 _COMMENT_COLUMN = 26
+MAX_TRAINING_S = 12 * 3600.0
 ROUNDS = 30
 PATIENCE = 5
 SCHEDULED_ROUNDS = 40
@@ -232,11 +234,20 @@ def _render_timing(target: Target, *, has_trees: bool) -> str:
     interval_s = 0.0 if has_trees else 1.0
     parts = [
         pair("interval_s", interval_s, "the minimum time between two rounds"),
-        pair("deadline_s", 600.0, "how long a round waits for a slow site"),
+        render_deadline(600.0, target),
     ]
     if target.has_protocol_3:
         parts.append(pair("grace_s", 120.0, "and for one that is down; default: deadline_s / 5", is_active=False))
     return "".join(parts)
+
+
+def render_deadline(deadline_s: float, target: Target) -> str:
+    """Render the keys that say how long a round waits for a site that is up."""
+    if target.protocol < ROUND_EXTENSION_VERSION:
+        return pair("deadline_s", deadline_s, "how long a round waits for a slow site")
+
+    text = pair("max_training_s", MAX_TRAINING_S, "how long a round waits for a site that advances")
+    return text + pair("deadline_s", deadline_s, "for one that does not")
 
 
 def render_analysis(name: str, task: str, target: Target) -> str:

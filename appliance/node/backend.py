@@ -417,6 +417,9 @@ class Backend:
         )
         return export_evidence(request, self._services.evidence)
 
+    def end_wait(self, study: StudyName) -> None:
+        self._dispatcher.end_wait(study)
+
     def resign(self) -> str | None:
         """Ask the leader to transfer leadership. Return the reason if that is not possible, else None."""
         leader = self._core.leader

@@ -158,6 +158,10 @@ class Consensus(Section, frozen=True):
     raftos_secret: Path | None = None
 
 
+MAX_EXTENSION_S = 30 * 24 * 3600.0
+MIN_PREPARATION_LIMIT_S = 540.0
+
+
 class Rounds(Section, frozen=True):
     """Round timing and stopping criteria.
 
@@ -175,6 +179,7 @@ class Rounds(Section, frozen=True):
         grace_s: the time for which a round waits for a site whose node or trainer is down; see ``grace_period_s``.
         rows: with ``last = 0``, ``unseen`` evaluates every row that is known not to have trained the initial model,
             instead of the validation split.
+        max_training_s: for this long, a round's deadline is postponed while a site's work still advances.
     """
 
     last: AtLeastZero | None = None
@@ -187,10 +192,21 @@ class Rounds(Section, frozen=True):
     validation_only: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     grace_s: NonNegative | UnsetType = UNSET
     rows: Literal["unseen"] | UnsetType = UNSET
+    max_training_s: Annotated[float, Meta(gt=0.0, le=MAX_EXTENSION_S)] | UnsetType = UNSET
 
     @property
     def uses_unseen_rows(self) -> bool:
         return self.rows == "unseen"
+
+    @property
+    def longest_wait_s(self) -> float:
+        """The longest time for which a round waits for a site that is working."""
+        return self.deadline_s + (self.max_training_s or 0.0)
+
+    @property
+    def preparation_limit_s(self) -> float:
+        """The time in which the starting site's program must load its data, and submit the initial model."""
+        return max(MIN_PREPARATION_LIMIT_S, self.longest_wait_s)
 
     @property
     def grace_period_s(self) -> float:
@@ -328,6 +344,7 @@ class Machine(Section, frozen=True):
         python: the interpreter for the scripts and Flower apps of bundles; None is the trainer's own.
         workers: the number of threads that decode image files ahead of training and evaluation. With 0, the thread
             that trains decodes them.
+        restart_hung: whether the trainer restarts a script or a Flower app that hangs, once for each work.
     """
 
     threads: AtLeastOne = 1
@@ -337,6 +354,7 @@ class Machine(Section, frozen=True):
     personalization: bool = True
     python: Path | None = None
     workers: Annotated[int, Meta(ge=0, le=256)] = 0
+    restart_hung: bool = True
 
 
 SCRIPT_TASK = "script"

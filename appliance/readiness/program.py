@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from appliance.aggregation.model_description import has_same_parameters
 from appliance.aggregation.serialization import read_metadata, with_metadata
+from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
@@ -30,7 +31,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.initial_tensors import report_initial_tensors
 from appliance.readiness.participation import find_exclusion
 from appliance.readiness.report import DryRun, report_rows
-from appliance.readiness.run_warnings import unaccounted_warning
+from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
 from appliance.study_setup.base_model import BaseModel
 from appliance.system.log_levels import errors_only
 from appliance.system.terminal import is_interactive, lending_terminal
@@ -68,9 +69,12 @@ def dry_run_program(
         log = SimulatedLog(study, initial, model, [config.node])
         update = None
         before = None
+        round_s = 0.0
         if study.trains_at(config.node) and not study.is_evaluation_only:
             train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
+            began_at = system_clock()
             update = site.execute(train_order, model)
+            round_s = system_clock() - began_at
             before = local_counts(train_order, update.result).metrics()
 
         weights = model
@@ -96,6 +100,9 @@ def dry_run_program(
         lines += report_initial_tensors(model, None if update is None else update.weights, base)
     if update is not None and has_same_parameters(model, update.weights):
         lines.append(format_warning(_UNCHANGED_WARNING))
+
+    if warning := slow_round_warning(study.rounds, round_s):
+        lines.append(format_warning(warning))
 
     budget = study.privacy.epsilon
     if update is not None and budget is not None:

@@ -1,5 +1,7 @@
 """The warnings that follow from a site's results, which ``check`` and ``simulate`` both print."""
 
+from appliance.protocol.settings import Rounds
+
 OVERLAP_WARNING = (
     "initial: validation samples may have trained this model, so the metrics may be too good. A site can leave them "
     "out only if its built-in trainer has a record of the study that made the model."
@@ -21,6 +23,16 @@ def unaccounted_warning(reported: float, budget: float) -> str:
         "privacy.epsilon: the program reports no epsilon, so the models have no known guarantee. It must train with "
         "differential privacy itself, and pass epsilon= to work.submit; otherwise remove this key. "
         f"{_WITHHELD}"
+    )
+
+
+def slow_round_warning(rounds: Rounds, round_s: float) -> str:
+    """Return a warning if a site's round takes longer than the study waits; otherwise an empty string."""
+    if round_s <= rounds.longest_wait_s:
+        return ""
+    return (
+        f"the round took {round_s:.0f} s here, but the study waits at most {rounds.longest_wait_s:g} s, so this site "
+        "would be left out. Set a higher rounds.max_training_s, which needs protocol 7, or rounds.deadline_s."
     )
 
 

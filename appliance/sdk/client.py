@@ -19,6 +19,7 @@ from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
+from appliance.protocol.settings import MIN_PREPARATION_LIMIT_S
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import default_study, resolve_alias
 from appliance.sdk.views.datasets import SiteDatasets
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 600.0
+_MAX_TIMEOUT_S = 2e6  # ``poll`` takes its milliseconds as a 32-bit integer
 """Timeout for requests that wait for the cluster or for this site's trainer."""
 _CHUNK_BYTES = 2**20
 
@@ -78,6 +80,11 @@ class NodeApi:
     def resign(self) -> None:
         """Ask the leader to resign."""
         self._post("/v1/resign")
+
+    def end_wait(self, study: StudyName) -> None:
+        """Ask the leader to postpone the deadline of a study's open round no further."""
+        name = urllib.parse.quote(study, safe="")
+        self._post(f"/v1/studies/{name}/end-wait")
 
     def reload(self) -> ReloadedView:
         """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""
@@ -214,7 +221,8 @@ class NodeApi:
             digests["bundle"] = self._upload(code)
 
         query = urllib.parse.urlencode(digests)
-        self._post(f"{path}?{query}", msgspec.json.encode(study), LONG_TIMEOUT_S, needs_trainer=True)
+        timeout_s = LONG_TIMEOUT_S + (study.rounds.preparation_limit_s - MIN_PREPARATION_LIMIT_S)
+        self._post(f"{path}?{query}", msgspec.json.encode(study), min(timeout_s, _MAX_TIMEOUT_S), needs_trainer=True)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""

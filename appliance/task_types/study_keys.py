@@ -156,6 +156,7 @@ STUDY_KEYS: KeyRules = {
     "rounds.better": ALWAYS_APPLIES,
     "rounds.validation_only": ALWAYS_APPLIES,
     "rounds.grace_s": ALWAYS_APPLIES,
+    "rounds.max_training_s": ALWAYS_APPLIES,
     "rounds.rows": ALWAYS_APPLIES,
     "aggregation.strategy": (_NEEDS_UPDATES,),
     "aggregation.attackers": (_NEEDS_DEFENCE,),

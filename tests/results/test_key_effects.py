@@ -36,6 +36,7 @@ from tests.results.small_studies import (
 EXEMPT = {
     "names or describes the study": ("name", "description"),
     "selects the type of task, or each site's dataset": ("task.name", "task.kind", "task.data"),
+    "decides how long a round waits": ("rounds.max_training_s",),
     "decides when a round runs": ("trial", "rounds.interval_s", "rounds.deadline_s", "rounds.grace_s"),
     "decides how an update travels": ("delivery.mode", "delivery.window_s"),
     "matters when sites are absent or collude": ("rounds.quorum", "privacy.trusted_sites", "privacy.colluding"),

@@ -71,7 +71,7 @@ name_argument = click.argument("name")
         Section(title="Write and start a study (analysts)", names=["new", "propose", "start"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
         Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics"]),
-        Section(title="Interrupt or remove a study", names=["pause", "resume", "stop", "delete"]),
+        Section(title="Interrupt or remove a study", names=["pause", "resume", "end-wait", "stop", "delete"]),
     ],
 )
 def study() -> None:
@@ -309,6 +309,23 @@ _add_state_command(
 _add_state_command(
     "stop", help_text="Stop a study permanently. Its models are kept.", confirmation="stopped the study {}"
 )
+
+
+@study.command(
+    name="end-wait",
+    short_help="Let the open round close without its slow sites.",
+    examples={"Stop waiting for the slow sites of the study risk": "p2pfl-node study end-wait risk"},
+)
+@config_option
+@name_argument
+def end_wait(file: Path, name: str) -> None:
+    """Let a study's open round close at its deadline, although sites are still training.
+
+    Any member may do this, because the round holds up all other studies. The slow sites lose this round's training.
+    The round still needs its quorum, and the next round waits for them again.
+    """
+    NodeApi(load(file).state).end_wait(name)
+    click.echo(f"the open round of {name} waits only until its deadline")
 
 
 @study.command(

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Literal
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import Absence
@@ -25,6 +25,7 @@ from appliance.protocol.messages import (
     EXISTING_MODEL,
     MASKED_SUM,
     UNMASKED_MODEL,
+    Extension,
     ModelProposal,
     ModelStoredAck,
     Participation,
@@ -92,6 +93,7 @@ class RoundState(RoundParticipation):
         delivery_at: the time at which the delivery of updates last began; -inf until it has.
         replicating_at: the time at which the leader had stored the result; -inf until it has.
         sum_times: the times of the round up to its masked sum, if this leader collected the sum.
+        extension: what the leader announces about its wait for advancing sites.
     """
 
     collector: UpdateCollector | None = None
@@ -107,6 +109,7 @@ class RoundState(RoundParticipation):
     delivery_at: float = -math.inf
     replicating_at: float = -math.inf
     sum_times: RoundTimes | None = None
+    extension: Extension | UnsetType = UNSET
 
     def times(self, now: Monotonic) -> RoundTimes | None:
         """Return the times of the round so far; None if it needs no updates, or another leader collected them."""

@@ -103,6 +103,10 @@ class UpdateCollector(Protocol):
     def handle_event(self, event: CollectorEvent, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
         """Handle an event of this exchange. ``is_open`` indicates whether the round still accepts updates."""
 
+    @property
+    def admits_late_sites(self) -> bool:
+        """Whether the round can still wait for a site that is training."""
+
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Perform any steps that are due, and return the state of the collection."""
 

@@ -87,6 +87,9 @@ class ActiveTraining:
             round=announcement.round, base=announcement.base, study=announcement.study, kind=announcement.round_kind
         )
 
+    def is_working_on(self, announcement: RoundAnnouncement) -> bool:
+        return self.job == _job_key(announcement)
+
     def end(self) -> None:
         """Record that the job has finished, failed or stopped."""
         self.job = None

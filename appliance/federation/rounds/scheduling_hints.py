@@ -44,7 +44,7 @@ def max_attempt_s(aggregator: AggregatorView, plan: RoundPlan, *, is_overdue: bo
 
     rounds = plan.study.rounds
     if is_overdue:
-        return MAX_DEADLINES * rounds.deadline_s + STALL_TIMEOUT_S
+        return (rounds.max_training_s or 0.0) + MAX_DEADLINES * rounds.deadline_s + STALL_TIMEOUT_S
     return rounds.grace_period_s + STALL_TIMEOUT_S
 
 

@@ -63,6 +63,11 @@ class SealedCollector:
         return SealingParameters(token_key=self._token_key, deliver=self._delivery_allowed, encoding=encoding)
 
     @property
+    def admits_late_sites(self) -> bool:
+        """False once the held updates are being delivered: an update that arrived after them would not be anonymous."""
+        return self._window_s == 0 or not self._delivery_allowed
+
+    @property
     def accepted_count(self) -> int:
         """The number of accepted updates."""
         return len(self.accepted)

@@ -33,6 +33,7 @@ from appliance.protocol.operator_requests import (
     StartStudy,
     UpdateMember,
 )
+from appliance.protocol.settings import MIN_PREPARATION_LIMIT_S
 from appliance.protocol.study import Study
 from appliance.sdk.decisions import format_variants
 from appliance.sdk.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
@@ -42,6 +43,7 @@ from appliance.system.socket_auth import peer_user
 MAX_DOCUMENT_BYTES = 128 * 1024
 """Maximum body size in bytes for a study or a request. Other bodies, except models and CRLs, are small."""
 _MAX_LOGGED_NAME_LENGTH = 100
+_DISCONNECT_POLL_S = 1.0
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +57,7 @@ def admin_routes(backend: BackendSlot, state: Path = Path()) -> list[web.RouteDe
         web.get("/v1/bundles/{digest}", functools.partial(_get_bundle, backend)),
         web.post("/v1/models", functools.partial(_upload_model, backend)),
         web.post("/v1/studies", functools.partial(_start_study, backend)),
+        web.post("/v1/studies/{study}/end-wait", functools.partial(_end_wait, backend)),
         web.post("/v1/proposals", functools.partial(_propose_study, backend)),
         web.delete("/v1/proposals/{study}", functools.partial(_remove_proposal, backend)),
         web.post("/v1/requests", functools.partial(_submit_request, backend)),
@@ -136,8 +139,22 @@ async def _parse_study(request: web.Request) -> tuple[Study, Digest | None, Dige
 async def _start_study(backend: BackendSlot, request: web.Request) -> web.Response:
     study, initial, bundle = await _parse_study(request)
     async with _audited(request, f"starts the study {study.name} ({study.digest})"):
-        await backend.node.start_study(study, initial, bundle)
+        start = asyncio.create_task(backend.node.start_study(study, initial, bundle))
+        try:
+            await _wait_while_connected(request, start)
+        finally:
+            start.cancel()
     return web.Response(status=204)
+
+
+async def _wait_while_connected(request: web.Request, start: asyncio.Task[None]) -> None:
+    """Wait for a study's start. A long one blocks this site's training, so it ends once the operator has given up."""
+    await asyncio.wait([start], timeout=MIN_PREPARATION_LIMIT_S)
+    while not start.done():
+        if request.transport is None:
+            raise OperatorError("the command was interrupted before the study had its initial model")
+        await asyncio.wait([start], timeout=_DISCONNECT_POLL_S)
+    start.result()
 
 
 async def _propose_study(backend: BackendSlot, request: web.Request) -> web.Response:
@@ -161,6 +178,14 @@ async def _submit_request(backend: BackendSlot, request: web.Request) -> web.Res
     async with _audited(request, describe_request(operator_request)):
         await backend.node.submit_request(operator_request)
     return web.Response(status=204)
+
+
+async def _end_wait(backend: BackendSlot, request: web.Request) -> web.Response:
+    study = request.match_info["study"]
+    logged_name = escape_unprintable(study[:_MAX_LOGGED_NAME_LENGTH])
+    async with _audited(request, f"ends the wait of the study {logged_name} for its slow sites"):
+        backend.node.end_wait(study)
+    return web.Response(status=202)
 
 
 async def _resign(backend: BackendSlot, request: web.Request) -> web.Response:

@@ -104,6 +104,9 @@ class NodeBackend(Protocol):
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Return a study's audit evidence as JSON. Iterating reads from disk. Raises OperatorError."""
 
+    def end_wait(self, study: StudyName) -> None:
+        """Ask the leader to postpone the deadline of a study's open round no further. Raises OperatorError."""
+
     def resign(self) -> str | None:
         """Ask the leader to resign. Return an error message if the request cannot be made, otherwise None."""
 

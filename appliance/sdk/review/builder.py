@@ -25,6 +25,8 @@ from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import render_study
 
+_HOUR_S = 3600
+
 
 def build_review(
     details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings | None = None
@@ -116,6 +118,7 @@ def _risks(
         yield from cohort_risks(study, others)
         yield Topic("same start", [repetition])
         yield Topic("to the result", list(result_risks(study)))
+        yield Topic("of delay", [_describe_delay(study)])
     else:
         yield from analysis_risks(details, studies)
 
@@ -134,6 +137,21 @@ def _work(study: Study, local: LocalFindings) -> Iterator[Topic]:
     for notice in find_key_notices(study):
         heading = "warning" if notice.rule.is_warning else "note"
         yield Topic(heading, [notice.text])
+
+
+def _describe_delay(study: Study) -> str:
+    """Describe for how long one site can hold up the cluster; empty if only the deadline applies."""
+    rounds = study.rounds
+    if not rounds.max_training_s:
+        return ""
+
+    bound = f"{rounds.longest_wait_s:g} s"
+    if rounds.longest_wait_s >= _HOUR_S:
+        bound = f"{rounds.longest_wait_s / _HOUR_S:.1f} hours"
+    return (
+        f"In each round, a slow or lying site can hold up all of the cluster's studies for {bound}. "
+        "Any member can end that wait with study end-wait."
+    )
 
 
 def _describe_rounds(study: Study) -> str:

@@ -1,5 +1,6 @@
 """Makes a running site report unusual or false results. Each change lasts until the node restarts."""
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -11,6 +12,7 @@ from appliance.common.ids import NodeName
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.trainer import TrainingResult
 from tests.simulated.virtual.cluster import Cluster
+from tests.simulated.virtual.threads import virtual_sleep
 
 
 def _change_results(
@@ -63,3 +65,31 @@ def repair(cluster: Cluster, name: NodeName) -> None:
     services = cluster[name]._services
     services.trainer.change_result = lambda _, result: result
     vars(services.secagg_jobs).pop("input_vector", None)
+
+
+def slow_down_training(cluster, site, seconds, *, step_s=2.0, hang_s=0.0):
+    """Let a site's next training first take steps for ``seconds``, and then take none for ``hang_s``."""
+    trainer = cluster[site]._services.trainer
+    run = trainer.run
+
+    def run_slowly(assignment):
+        if assignment.order.kind != "train":
+            return run(assignment)
+
+        trainer.run = run
+        began_at = cluster.loop.time()
+        steps = 0
+        while not assignment.is_done and cluster.loop.time() < began_at + seconds + hang_s:
+            virtual_sleep(0.5)
+            worked_s = min(cluster.loop.time() - began_at, seconds)
+            if worked_s // step_s > steps:
+                steps = worked_s // step_s
+                assignment.record_fraction(worked_s / seconds)
+        return run(assignment)
+
+    trainer.run = run_slowly
+
+
+def hang_training(cluster, site, after_s):
+    """Let a site's next training hang until its round is over."""
+    slow_down_training(cluster, site, after_s, hang_s=math.inf)

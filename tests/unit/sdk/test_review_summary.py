@@ -80,7 +80,7 @@ ONLY_IN_SETTINGS = {
     "task.": "packages files",
     "training.": "learning_rate epochs batch_size proximal seed steps weight_decay adam_epsilon input_l1 schedule "
     "warmup_rounds",
-    "rounds.": "patience deadline_s interval_s watch better grace_s",
+    "rounds.": "patience deadline_s interval_s watch better grace_s max_training_s",
     "aggregation.": "strategy most_samples server_learning_rate momentum second_momentum tau",
     "delivery.": "mode compression",
     "privacy.": "lying",

@@ -84,7 +84,7 @@ async def finish_studies(history: History) -> None:
     cluster = history.cluster
     await cluster.wait_for_leader()
     resumed = set()
-    end = cluster.loop.time() + FINISH_TIMEOUT_S + history.deadline_s
+    end = cluster.loop.time() + FINISH_TIMEOUT_S + history.deadline_s + (history.max_training_s or 0.0)
     while unfinished := [state for state in states(cluster).values() if state.state != "finished"]:
         for state in unfinished:
             name = state.study.name

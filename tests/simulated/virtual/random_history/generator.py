@@ -3,6 +3,7 @@
 Each history uses a few kinds of fault, so that none hides the others (Groce et al., Swarm Testing, 2012).
 """
 
+import dataclasses
 import functools
 import math
 from collections import Counter
@@ -13,6 +14,7 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
@@ -29,7 +31,7 @@ from tests.simulated.virtual.random_history.faults import FAULTS, NOTHING, REPAI
 from tests.simulated.virtual.random_history.history import History, NoTargetError
 from tests.simulated.virtual.random_history.operator_actions import MEMBER_ACTIONS, STUDY_ACTIONS
 from tests.simulated.virtual.random_history.result_forger import ResultForger
-from tests.simulated.virtual.random_history.site_failures import LASTING_FAILURES, SHORT_OUTAGES
+from tests.simulated.virtual.random_history.site_failures import HUNG_SITES, LASTING_FAILURES, SHORT_OUTAGES, SLOW_SITES
 from tests.simulated.virtual.signature_cache import cached_signatures
 from tests.simulated.virtual.table_studies import CONSENSUS, is_finished, prepare_sites, slow_ticks, states
 
@@ -58,7 +60,7 @@ async def _forge_result(history: History) -> None:
 
 _OPERATOR_ACTIONS = STUDY_ACTIONS | MEMBER_ACTIONS
 _FAULTS = {name: functools.partial(_inject, fault) for name, fault in FAULTS.items()} | {"forge": _forge_result}
-ACTIONS = _OPERATOR_ACTIONS | _FAULTS | SHORT_OUTAGES | LASTING_FAILURES
+ACTIONS = _OPERATOR_ACTIONS | _FAULTS | SHORT_OUTAGES | SLOW_SITES | HUNG_SITES | LASTING_FAILURES
 COUNTED = (*ACTIONS, *study_mix.FEATURES, "a forged entry", "a study that needs a remedy", "verified evidence")
 
 
@@ -80,6 +82,7 @@ class Plan:
     has_short_outages: bool
     actions: tuple[str, ...]
     lasting_failure: str | None
+    max_training_s: float | UnsetType = UNSET
 
 
 def draw_plan(seed: int) -> Plan:
@@ -107,7 +110,7 @@ def draw_plan(seed: int) -> Plan:
     random.shuffle(actions)
 
     is_upgraded = "finalize" in actions or random.random() < 0.1
-    return Plan(
+    plan = Plan(
         seed=seed,
         founders=random.choice((3, 4, 4, 4, 5)),
         spare=actions.count("admit") if has_anchors else 0,
@@ -118,6 +121,26 @@ def draw_plan(seed: int) -> Plan:
         actions=("start", "start", *actions),
         lasting_failure=lasting_failure,
     )
+    return plan if is_long or is_upgraded else _add_slow_sites(plan)
+
+
+def _add_slow_sites(plan: Plan) -> Plan:
+    """Let half of the histories wait for advancing sites. Only other faults may exhaust the limit."""
+    random = Random(f"slow sites {plan.seed}")
+    if random.random() < 0.5:
+        return plan
+
+    if plan.has_short_outages:
+        faults = [random.choice(sorted(SLOW_SITES))]
+        deadlines = 10
+    else:
+        faults = random.choices([*SLOW_SITES, *HUNG_SITES], k=random.randint(1, 3))
+        deadlines = random.choice((2, 10))
+
+    actions = list(plan.actions)
+    for fault in faults:
+        actions.insert(random.randrange(len(actions)), fault)
+    return dataclasses.replace(plan, actions=tuple(actions), max_training_s=deadlines * plan.deadline_s)
 
 
 def _training_s(history: History, slow_share: float, random: Random, site: str) -> float:
@@ -190,7 +213,7 @@ async def _run(plan: Plan, counts: Counter[str], cluster: Cluster) -> None:
         for feature in study_mix.committed_features(cluster, *commit):
             counts[feature] = 1
 
-    history = History(cluster, Random(f"actions {plan.seed}"), counts, plan.deadline_s)
+    history = History(cluster, Random(f"actions {plan.seed}"), counts, plan.deadline_s, plan.max_training_s)
     cluster.invariants.commits.listeners.append(record_features)
     await _found(plan, history)
     await _play_actions(plan, history)

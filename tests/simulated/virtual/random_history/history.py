@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from msgspec import UNSET, UnsetType
+
 from appliance.common.ids import NodeName, StudyName
 from tests.simulated.virtual.cluster import Cluster
 from tests.simulated.virtual.consortium import Consortium
@@ -35,6 +37,7 @@ class History:
     random: Random
     counts: Counter[str]
     deadline_s: float
+    max_training_s: float | UnsetType = UNSET
     anchors: Consortium | None = None
     drawn: int = 0
     is_removing: bool = False

@@ -44,6 +44,24 @@ SHORT_OUTAGES = {
 }
 
 
+async def _slow_down(history: History) -> None:
+    seconds = history.random.uniform(1.2, 2.5) * history.deadline_s
+    site_faults.slow_down_training(history.cluster, history.site(), seconds, step_s=1.0)
+
+
+async def _hang(deadlines: float, history: History) -> None:
+    hang_s = history.random.uniform(0.3, 1) * deadlines * history.deadline_s
+    site_faults.slow_down_training(history.cluster, history.site(), 3.0, step_s=1.0, hang_s=hang_s)
+
+
+SLOW_SITES = {
+    "very slow site": _slow_down,
+    "hung site that is restarted": functools.partial(_hang, 1.2),
+}
+"""No round of a study with ``max_training_s`` may lack such a site."""
+HUNG_SITES = {"hung site": functools.partial(_hang, 6.0)}
+
+
 async def _leave(history: History) -> None:
     """Kill a site, unless consensus needs it. Half of the time, it has just started a study."""
     voters = len(history.members)

@@ -51,6 +51,7 @@ def draw_study(history: History) -> Study:
 
     privacy = replace(_draw_privacy(random, task), sites=sites)
     rounds = _draw_rounds(random, task, privacy, sites or members)
+    rounds["max_training_s"] = history.max_training_s
     study = table_studies.study(name, task, privacy=privacy, deadline_s=history.deadline_s, **rounds)
     return study if task == "trees" else _vary_network(history, study)
 
