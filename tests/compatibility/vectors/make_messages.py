@@ -17,6 +17,7 @@ from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
     DirectModelRequest,
     EnvelopeMessage,
+    Extension,
     ForwardedReply,
     ForwardedRequest,
     LeaderKeyAnnouncement,
@@ -146,6 +147,7 @@ MESSAGES: dict[str, list[Message]] = {
         EnvelopeMessage(memoryview(b"envelope")),
         ModelStoredAck(term=3, round=7, digest=DIGEST),
         Participation(term=3, round=7, absence="disk"),
+        Participation(term=3, round=7, is_advancing=True, percent=40, ends_wait=True),
         UpdateReady(term=3, round=7),
         ShutdownNotice("stopped"),
         NodeReport("c", "0.1.0", at=1.8e9, certificate_ends=1.9e9, disk_free=10**9, disk_total=10**11, lacks="task"),
@@ -194,6 +196,9 @@ MESSAGES: dict[str, list[Message]] = {
     "statement": [
         LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
         RoundAnnouncement("c", "node0", 3, 7, 6, DIGEST, "loans", ID, 0, 3, 3, 9.0, None, {}, (), "describe", True),
+        RoundAnnouncement(
+            "c", "node0", 3, 7, 6, DIGEST, "loans", ID, 0, 3, 3, 9.0, None, extension=Extension({"node1": 40}, 900.0)
+        ),
         RoundAnnouncement(
             cluster="c",
             leader="node0",

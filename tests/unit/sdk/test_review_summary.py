@@ -92,6 +92,13 @@ def test_each_key_of_a_study_is_in_the_summary_or_exempt():
     assert {*UNUSUAL, *SHOWN, *exempt} == set(STUDY_KEYS)
 
 
+def test_review_states_how_long_one_site_can_hold_up_the_cluster():
+    study = changed(NETWORK, "rounds.max_training_s", 43200.0)
+    review = build_review(details(study), [], "node0", LocalFindings(fit="fits"))
+    risks = next(section for section in review.sections if section.key == "risks")
+    assert any("12.2 hours" in text for topic in risks.topics for text in topic.texts)
+
+
 @pytest.mark.parametrize("key", UNUSUAL)
 def test_weakening_key_is_unusual(key):
     study, value = UNUSUAL[key]

@@ -227,6 +227,26 @@ async def test_chunked_request_is_accepted_and_oversized_request_gives_413(
     assert len(node.requests) == 1
 
 
+async def test_long_start_ends_once_its_client_has_gone(api, node: FakeNode, monkeypatch) -> None:
+    monkeypatch.setattr("appliance.node.api.admin_routes.MIN_PREPARATION_LIMIT_S", 0.0)
+    monkeypatch.setattr("appliance.node.api.admin_routes._DISCONNECT_POLL_S", 0.005)
+    began, ended = asyncio.Event(), asyncio.Event()
+
+    async def prepare_forever(*_) -> None:
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    node.start_study = prepare_forever
+    request = asyncio.ensure_future(api.post("/v1/studies", data=b'{"name": "loans"}'))
+    await asyncio.wait_for(began.wait(), 5)
+    assert not ended.is_set()
+    request.cancel()
+    await asyncio.wait_for(ended.wait(), 5)
+
+
 async def test_resign_gives_202_or_409_with_reason(api: aiohttp.ClientSession, node: FakeNode) -> None:
     async with api.post("/v1/resign") as response:
         assert response.status == 202
@@ -245,6 +265,7 @@ PRIVILEGED_ROUTES = [
     ("POST", "/v1/studies"),
     ("POST", "/v1/requests"),
     ("POST", "/v1/resign"),
+    ("POST", "/v1/studies/loans/end-wait"),
     ("POST", "/v1/reload"),
     ("POST", "/v1/revocations"),
     ("GET", "/v1/reviews"),

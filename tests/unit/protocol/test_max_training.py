@@ -1,0 +1,37 @@
+"""What ``rounds.max_training_s`` changes outside the rounds. ``test_slow_sites.py`` has the rounds."""
+
+import tomllib
+
+import pytest
+
+from appliance.drafting.study_text import Target, render_script
+from appliance.protocol.settings import Rounds
+from appliance.protocol.study import Study
+from appliance.protocol.versioning import required_features
+from appliance.readiness.run_warnings import slow_round_warning
+
+PATIENT = Rounds(max_training_s=43200.0)
+
+
+def test_key_needs_protocol_7():
+    assert required_features(Study("slow", rounds=PATIENT))["rounds.max_training_s"] == 7
+
+
+@pytest.mark.parametrize(("protocol", "drafted"), [(6, None), (7, 43200.0)])
+def test_key_is_drafted_only_if_all_members_know_it(protocol, drafted):
+    text = render_script("slow", "", Target(data="scans", members=3, protocol=protocol))
+    rounds = tomllib.loads(text)["rounds"]
+    assert (rounds["deadline_s"], rounds.get("max_training_s")) == (600.0, drafted)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "round_s", "warns"),
+    [(Rounds(), 500, False), (Rounds(), 900, True), (PATIENT, 900, False), (PATIENT, 50_000, True)],
+)
+def test_check_warns_of_a_round_that_outlasts_the_wait(rounds, round_s, warns):
+    assert bool(slow_round_warning(rounds, round_s)) == warns
+
+
+def test_preparation_gets_as_long_as_a_round_and_at_least_nine_minutes():
+    assert Rounds(deadline_s=10.0).preparation_limit_s == 540
+    assert PATIENT.preparation_limit_s == 43800
