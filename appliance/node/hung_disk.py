@@ -20,11 +20,11 @@ PROBE_INTERVAL_S = 2.0
 _MAX_TICK_GAP_S = 2.0
 
 
-def probe_disk(state: Path) -> None:
+def probe_disk(file: Path) -> None:
     """Make a small durable write. An error is an answer too, and the write that needs the disk reports it."""
     # Overwriting a byte needs no free space, and no journal commit, which would wait for other files' data.
     with contextlib.suppress(OSError):
-        fd = os.open(state / "lock", os.O_WRONLY | os.O_CLOEXEC)
+        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.pwrite(fd, b"\n", 0)
             os.fdatasync(fd)
@@ -33,7 +33,10 @@ def probe_disk(state: Path) -> None:
 
 
 class DiskMonitor:
-    """Times the consensus log's appends, and a probe: in the middle of a round, the log may have nothing to write."""
+    """Times the consensus log's appends, and a probe: in the middle of a round, the log may have nothing to write.
+
+    The models may have their own volume, so the probe writes there too. Backups omit its hidden file.
+    """
 
     def __init__(
         self,
@@ -45,6 +48,7 @@ class DiskMonitor:
     ) -> None:
         self._state = state
         self._probe = probe
+        self._probed_directory = state
         self._consensus = consensus
         self._faults = faults
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="disk probe")
@@ -60,7 +64,7 @@ class DiskMonitor:
         if not is_probe_running and now >= self._next_probe:
             self._probes += 1
             self._next_probe = Monotonic(now + PROBE_INTERVAL_S)
-            self._pending = asyncio.get_running_loop().run_in_executor(self._thread, self._probe, self._state)
+            self._pending = asyncio.get_running_loop().run_in_executor(self._thread, self._probe_directories)
 
         probe_returns = self._probe_detector.is_progressing(self._probes, now)
         log_returns = self._log_detector.is_progressing(self._consensus.log_progress, now)
@@ -70,11 +74,17 @@ class DiskMonitor:
 
         self.is_hung = is_hung
         self._consensus.set_silent(is_silent=is_hung)
-        fault = Fault(HUNG_DISK, directory=self._state)
+        directory = self._probed_directory if log_returns else self._state
+        fault = Fault(HUNG_DISK, directory=directory)
         if is_hung:
             self._faults.report(fault)
         else:
             self._faults.clear(fault.area)
+
+    def _probe_directories(self) -> None:
+        for file in (self._state / "lock", self._state / "models" / ".probe"):
+            self._probed_directory = file.parent
+            self._probe(file)
 
     def close(self) -> None:
         self._thread.shutdown(wait=False)

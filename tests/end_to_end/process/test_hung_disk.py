@@ -9,8 +9,8 @@ from tests.end_to_end.process.waiting import until
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("role", ["leader", "follower"])
-def test_rounds_continue_and_status_names_the_disk(make_cluster, tmp_path, role):
+@pytest.mark.parametrize(("role", "directory"), [("leader", ""), ("follower", ""), ("leader", "models")])
+def test_rounds_continue_and_status_names_the_disk(make_cluster, tmp_path, role, directory):
     rounds = Rounds(interval_s=0.5, deadline_s=600.0, grace_s=0.0)
     cluster = make_cluster(plan(4, rounds=rounds, consensus=Consensus(), exchange="sum"))
     for node in cluster.nodes.values():
@@ -22,9 +22,11 @@ def test_rounds_continue_and_status_names_the_disk(make_cluster, tmp_path, role)
     leader = cluster.wait_leader()
     hung = leader if role == "leader" else next(node for node in cluster.running if node is not leader)
     others = [node for node in cluster.running if node is not hung]
-    (tmp_path / f"{hung.name}.hangs").touch()
+    volume = hung.config.state / directory
+    (tmp_path / f"{hung.name}.hangs").write_text(str(volume))
 
     until(lambda: "disk" in hung.status().fault_areas, "status names the disk", within_s=30)
+    assert any(f"{volume} " in fault for fault in hung.status().faults)
     cluster.wait_leader(others, other_than=hung)
     cluster.wait_version(cluster.latest_version(others) + 2, others)
     assert not hung.status().ready
