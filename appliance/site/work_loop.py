@@ -17,10 +17,12 @@ from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
 from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
+from appliance.site.steps import StepReporter
 from appliance.site.work import Result, Work, may_tie, send_result
 
 HEARTBEAT_S = 5.0
 """The interval at which the node hears from a program that is busy."""
+MIN_HEARTBEAT_S = 0.5
 INITIAL_EVALUATION_TIMEOUT_S = 240.0
 """How long a new study waits for the names of its metrics. ``study start`` itself waits for ten minutes."""
 
@@ -28,6 +30,11 @@ _INTERRUPTIONS = (NodeGoneError, RoundOverError)
 _SCHEDULING_FIELDS = ("number", "round")
 
 log = logging.getLogger(__name__)
+
+
+def _heartbeat_interval_s(deadline_s: float) -> float:
+    """Return the interval for a study. The node must hear of a program's steps well within a short deadline."""
+    return min(HEARTBEAT_S, max(deadline_s / 10, MIN_HEARTBEAT_S))
 
 
 class WorkIterator:
@@ -212,8 +219,10 @@ class WorkLoop:
     def _send_heartbeats(self, work: "_LoopWork", done: threading.Event) -> None:
         """Tell the node that the program is alive. While the program is busy, submit new studies' initial models."""
         deadline = time.monotonic() + INITIAL_EVALUATION_TIMEOUT_S
+        interval_s = _heartbeat_interval_s(work.study["rounds"]["deadline_s"])
         with contextlib.closing(self.node.copy()) as node:
-            while not done.wait(HEARTBEAT_S):
+            while not done.wait(interval_s):
+                work.steps.report(node)
                 with contextlib.suppress(OperatorError):  # the program's own next request meets the same error
                     share, problem = work.latest_progress
                     ending = Work(node, work.order).progress(share, problem)
@@ -266,6 +275,7 @@ class _LoopWork(Work):
         self._base = base
         self._was_told_to_end = False
         self.latest_progress = 0.0, ""
+        self.steps = StepReporter(self.number)
 
     def progress(self, share: float, problem: str = "") -> Ending:
         ending = super().progress(share, problem)
@@ -287,6 +297,7 @@ class _LoopWork(Work):
         if result.metrics or self.kind != STATISTICS_ROUND:
             self._loop.latest_metrics = result.metrics
 
+        self.steps.report(self._site)  # the next round's estimate needs the full count
         try:
             return super()._send(result)
         except _INTERRUPTIONS as error:

@@ -206,6 +206,8 @@ class SiteInfo(Struct, frozen=True):
         refused: the studies that this site has refused.
         work, work_study: the number of the unfinished work and the digest of its study; None if there is none.
         has_auxiliary_work: whether the trainer's auxiliary process has work. Only that process sees it in ``work``.
+        advances: ``Assignment.advances`` of ``work``.
+        claims: the number of times that the node has given a program a work order.
     """
 
     name: str = ""
@@ -214,6 +216,8 @@ class SiteInfo(Struct, frozen=True):
     work: int | None = None
     work_study: Digest | None = None
     has_auxiliary_work: bool = False
+    advances: int = 0
+    claims: int = 0
 
 
 class SiteEvaluation(Struct, frozen=True):
@@ -284,6 +288,31 @@ class ScriptReport(Struct, frozen=True, forbid_unknown_fields=True):
     text: Annotated[str, Meta(max_length=5000)] = ""
 
 
+class StepsReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """Says that a program has advanced. ``steps`` are its optimizer steps in this work; None if it is starting."""
+
+    steps: Annotated[int, Meta(ge=0, le=2**53)] | None = None
+
+
+class HangReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """What the trainer has done about a program that hangs; empty once it continues by itself."""
+
+    text: Annotated[str, Meta(max_length=5000)] = ""
+
+
+class StepProgress(Struct, frozen=True):
+    """A program's optimizer steps in its current work. They stay at this site, because they reveal its number of rows.
+
+    Attributes:
+        expected: the steps of the previous round; None if there was none, or if ``done`` exceeds them.
+        left_s: the time for the remaining steps at the pace so far; None if that is unknown.
+    """
+
+    done: int
+    expected: int | None = None
+    left_s: float | None = None
+
+
 class Assignment:
     """A work order and its future result. A worker thread waits for the result, and the event loop sets it.
 
@@ -295,6 +324,9 @@ class Assignment:
         fraction_done: the progress, 0 to 1.
         advances: a counter that rises whenever the work advances, and never on a mere heartbeat. Only its changes
             have a meaning.
+        steps: None unless the program has reported its steps.
+        hang: the text of the latest ``HangReport``.
+        has_recovered: whether the program has got further than in the failed attempts before this one.
         problem: a warning for the operator that does not stop the work, or empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
         data_problem: the kind of problem that the trainer has found in its data, if any.
@@ -315,7 +347,12 @@ class Assignment:
         self.last_contribution: Round = 0
         self.committed_epsilon = 0.0
         self.fraction_done = 0.0
+        self._reported_fraction = 0.0
+        self._estimated_fraction = 0.0
         self.advances = 0
+        self.steps: StepProgress | None = None
+        self.hang = ""
+        self.has_recovered = False
         self.problem = ""
         self.data_report: DataReport | None = None
         self.data_problem: DataProblem | None = None
@@ -336,9 +373,15 @@ class Assignment:
 
     def record_fraction(self, fraction_done: float) -> None:
         """Record the fraction that the trainer has reported. It falls if the trainer has restarted."""
-        if fraction_done > self.fraction_done:
+        if fraction_done > self._reported_fraction:
             self.advances += 1
-        self.fraction_done = fraction_done
+        self._reported_fraction = fraction_done
+        self.fraction_done = max(fraction_done, self._estimated_fraction)
+
+    def estimate_fraction(self, fraction_done: float) -> None:
+        """Record the fraction that the program's steps suggest. A script itself reports only whole epochs."""
+        self._estimated_fraction = fraction_done
+        self.fraction_done = max(fraction_done, self._reported_fraction)
 
     def wait(self) -> WorkResult | None:
         """Block and return the result, or None if the work was cancelled. Raises OperatorError if it failed."""

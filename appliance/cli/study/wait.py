@@ -30,6 +30,7 @@ from appliance.node.status.formatting import (
     describe_command,
     describe_result,
     format_duration,
+    format_steps,
     format_study_metric,
     format_time_left,
     with_privacy,
@@ -333,7 +334,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             if view is not None:
                 failure_timer.require_working_code(status, view, responded_at)
                 notices = dict(_notices(status, view))
-                _update_bar(progress, view)
+                _update_bar(progress, view, format_steps(status))
 
         _log_new_notices(progress, notices, reported)
         reported = notices
@@ -471,7 +472,7 @@ def _describe_grace(view: StudyView) -> str:
     return f"waiting for {format_names(view.grace_left_s)} (grace period: {format_duration(left_s)} left)"
 
 
-def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
+def _update_bar(progress: ProgressReporter, view: StudyView, own_steps: str) -> None:
     if view.state == "finished":
         program = "the code after the script's loop" if view.is_script_running else "the ServerApp"
         progress.update(f"waiting for {program}")
@@ -484,6 +485,6 @@ def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
         step = "the final evaluation"
     else:
         step = view.step or view.phrase
-    parts = (step, _describe_grace(view) or format_time_left(view), format_study_metric(view))
+    parts = (step, own_steps, _describe_grace(view) or format_time_left(view), format_study_metric(view))
     text = ", ".join(part for part in parts if part)
     progress.update(text, view.trained_rounds, view.max_rounds or None)

@@ -57,6 +57,12 @@ ERRORS = {
         remedy="{node} still trains, but the study's metrics lack it. See the trainer's log for the full error.",
         service_command=_TRAINER_LOG_COMMAND,
     ),
+    "hang": _error_fault(
+        area="hang",
+        remedy="Give the stacks to the study's author. If the program is meant to wait, as for a batch job, set "
+        "trainer.restart_hung = false. To restart a program that still hangs, pause and resume its study.",
+        service_command=_TRAINER_LOG_COMMAND,
+    ),
     "task": _error_fault(
         area="task",
         remedy="Fix the task or its data. The trainer on {node} retries automatically.",

@@ -18,6 +18,7 @@ from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
+from appliance.node.api.step_history import StepHistory
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import MAX_NAMED_PROGRAMS, MAX_SITE_PROBLEMS, CodeFailure, SiteProblem, SitePrograms
 from appliance.protocol.model_metadata import INITIAL_MODEL
@@ -73,6 +74,7 @@ class WorkQueue:
         data_reports: where the programs' notices are stored. The node sets it; ``check`` and ``simulate`` have none.
         scripts: the trainer's reports on the bundles' scripts.
         lacks_sandbox: whether the trainer service has reported that systemd did not apply its mounts.
+        claims: see ``SiteInfo``.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
@@ -97,6 +99,7 @@ class WorkQueue:
         self._is_closed = False
         self._process_failure = ""
         self._loading: WaitReason | None = None
+        self._step_history = StepHistory()
 
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
@@ -108,6 +111,7 @@ class WorkQueue:
         self.data_reports: DataReportStore | None = None
         self.scripts = ScriptReports(clock)
         self.lacks_sandbox = False
+        self.claims = 0
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
@@ -266,6 +270,24 @@ class WorkQueue:
                 return recent.ending or "stop"
         return "pause"  # this node has restarted, and may soon request the same training again
 
+    def on_steps(self, number: int, steps: int | None) -> None:
+        """Record that a program has advanced, which counts for the current work even if ``number`` is an earlier one.
+
+        After a pause or a restart of the node, a script first finishes its epoch, and may then submit that result.
+        """
+        self._record_contact(number)
+        assignment = self.current
+        if assignment is None:
+            return
+
+        assignment.advances += 1
+        if steps is None:
+            return
+        self._step_history.on_steps(assignment, steps, self._clock())
+        if not assignment.has_recovered and self._step_history.has_passed_failure(assignment):
+            assignment.has_recovered = True
+            self._record_success(assignment)
+
     async def next_order(
         self, study: StudyName | None, timeout_s: float, caller: Caller = _UNKNOWN_CALLER
     ) -> WorkOrder | None:
@@ -303,6 +325,7 @@ class WorkQueue:
             program.assignment = self.current
             if self.current is not None:
                 self.current.is_with_trainer = caller.is_trainer
+            self.claims += 1
             self._unclaimed_since = None
             self._claimed_at = self._clock()
         elif study is None:
@@ -404,6 +427,7 @@ class WorkQueue:
         # Uploading and storing a large model takes longer than an idle trainer may be silent.
         self._record_contact(assignment.order.number)
         self._last_completed = assignment
+        self._step_history.on_completed(assignment)
         self._record_success(assignment)
 
         study = assignment.order.study
@@ -426,6 +450,7 @@ class WorkQueue:
         assignment = self.find(number)
         if assignment is None:
             return
+        self._step_history.on_failed(assignment)
         self._record_outcome(assignment, has_failed=kind == "task")
         self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=reason))
         assignment.fail(reason, kind)

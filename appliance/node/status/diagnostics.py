@@ -36,6 +36,7 @@ from appliance.node.status.formatting import (
     describe_activity,
     describe_round_progress,
     describe_trend,
+    format_steps,
 )
 from appliance.node.status.host_diagnostics import cluster_name_mismatches, host_problems
 from appliance.node.status.problem_views import for_host, report
@@ -63,12 +64,18 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     if status.loading:
         underway += " This site is loading its data."
 
+    round_progress = describe_round_progress(status)
+    if steps := format_steps(status):
+        underway += f" This site is at {steps}."
+        if round_progress:
+            round_progress += f" This site is at {steps}."
+
     return replace(
         status,
         nodes=build_node_views(status),
         must_be_zero=count_problems(status, distinct),
         underway=underway,
-        round_progress=describe_round_progress(status),
+        round_progress=round_progress,
         verdict=summarize_health(status, distinct),
         trend=describe_trend(status),
         quality=build_quality_view(status),

@@ -49,6 +49,20 @@ def format_time_left(study: StudyView) -> str:
     return f"{qualifier} {duration} left"
 
 
+def format_steps(status: Status) -> str:
+    """Format this site's steps, e.g. "step 120 of 400 (about 3 min left in this round)"; "" if it has none."""
+    steps = status.steps
+    if steps is None:
+        return ""
+
+    text = f"step {steps.done:,}"
+    if steps.expected is not None:
+        text += f" of {steps.expected:,}"
+    if steps.left_s is not None:
+        text += f" (about {format_duration(max(1.0, steps.left_s))} left in this round)"
+    return text
+
+
 def describe_study(study: StudyView) -> str:
     """Describe a study's state with its time left, e.g. "is training: round 7 of 30, about 12 min left"."""
     if study.left_s is None:

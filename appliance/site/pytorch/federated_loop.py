@@ -21,6 +21,7 @@ from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.schedules import Schedule
 from appliance.site.pytorch.script_module import LocalTensors, ScriptModule
 from appliance.site.script_metadata import ScriptMetadata, digest_value
+from appliance.site.steps import counting_forward_passes
 from appliance.site.work import Work
 
 PROGRESS_INTERVAL_S = 0.25
@@ -254,7 +255,7 @@ class FederatedLoop:
             return {}
 
         # The number of evaluations varies with pauses, so they must not change the batches that training draws.
-        with forked_random_state(), self._module.evaluating():
+        with forked_random_state(), self._module.evaluating(), counting_forward_passes():
             metrics = self._evaluate_model()
 
         if self._ranks.rank != 0 or metrics is NO_METRICS:

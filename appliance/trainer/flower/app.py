@@ -74,6 +74,9 @@ class App:
             run_config=dict(self._run_config),
         )
 
+    def load_client(self) -> Any:
+        return self._component("clientapp")
+
     def call_client(self, message: plan.Message, content: Any, context: Any) -> Any:
         """Return the content of the ClientApp's reply. Flower's ``ClientApp`` handles mods and ``NumPyClient``."""
         metadata = Metadata(
@@ -87,7 +90,7 @@ class App:
             ttl=_TTL_S,
             message_type=message["type"],
         )
-        client_app = self._component("clientapp")
+        client_app = self.load_client()
         reply = client_app(Message(content=content, metadata=metadata), context)
         if reply.has_error():
             raise RuntimeError(f"the ClientApp replied with an error: {reply.error.reason}")

@@ -3,14 +3,21 @@
 It seeds nothing: with a seed that other sites know, they could subtract an app's privacy noise.
 """
 
+import contextlib
 import sys
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from appliance.site.client import Site
+from appliance.site.steps import StepReporter, counting_forward_passes
 from appliance.trainer.flower.app import App, arrays_in, decode, encode, with_dtypes, with_zeroed_integers
 from appliance.trainer.flower.exchange_files import read_arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import Message, Plan, read_plan
 from appliance.trainer.programs.bootstrap import read_setup
+
+_REPORT_INTERVAL_S = 1.0
 
 
 def _content_with_model(message: Message, plan: Plan, model_path: Path) -> Any:
@@ -21,7 +28,28 @@ def _content_with_model(message: Message, plan: Plan, model_path: Path) -> Any:
     return decode(message["records"], arrays)
 
 
-def main(step: str, round_number: str, node_id: str, state_path: str) -> None:
+@contextlib.contextmanager
+def _reporting_steps(work_number: int) -> Iterator[None]:
+    """Report this process's steps, which the heartbeats of its parent can't see."""
+    reporter = StepReporter(work_number)
+    done = threading.Event()
+
+    def report_until_done() -> None:
+        with Site() as site:
+            while not done.wait(_REPORT_INTERVAL_S):
+                reporter.report(site)
+            reporter.report(site)
+
+    thread = threading.Thread(target=report_until_done, name="p2pfl-steps", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def main(step: str, round_number: str, node_id: str, state_path: str, work_number: str) -> None:
     """Read ``model`` from the scratch directory, and write ``reply``, ``update`` and ``state`` there.
 
     ``state_path`` is the file with the ClientApp's ``context.state``, or "" if it has no state yet.
@@ -36,7 +64,10 @@ def main(step: str, round_number: str, node_id: str, state_path: str) -> None:
     state = read_json(Path(state_path)) if state_path else None
     context = app.context(int(node_id), setup["node_config"], state)
     del state  # the context has a decoded copy, which may be as large as the model
-    reply = app.call_client(message, content, context)
+    app.load_client()  # first, because it may import PyTorch
+    counting = counting_forward_passes() if step == "evaluate" else contextlib.nullcontext()
+    with _reporting_steps(int(work_number)), counting:
+        reply = app.call_client(message, content, context)
 
     if step == "train":
         update = arrays_in(reply)

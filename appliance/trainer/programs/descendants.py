@@ -32,8 +32,8 @@ def exit_with_parent(parent: int, signum: int = signal.SIGKILL) -> None:
         os._exit(1)
 
 
-def find_descendants(exclude: Collection[int] = ()) -> list[int]:
-    """Return the IDs of this process's descendants, without the processes in ``exclude`` and their descendants."""
+def find_descendants(exclude: Collection[int] = (), root: int | None = None) -> list[int]:
+    """Return the IDs of the descendants of ``root`` or else this process, without the subtrees of ``exclude``."""
     if os.readlink("/proc/self") != str(os.getpid()):  # /proc has the IDs of another PID namespace
         return []
 
@@ -47,7 +47,7 @@ def find_descendants(exclude: Collection[int] = ()) -> list[int]:
             children.setdefault(parent, []).append(int(name))
 
     descendants = []
-    parents = [os.getpid()]
+    parents = [root or os.getpid()]
     while parents:
         parent = parents.pop()
         for child in children.pop(parent, []):

@@ -40,6 +40,10 @@ class OutputLog:
         """Wait for the remaining output of a program that has ended."""
         self._thread.join(_DRAIN_TIMEOUT_S)
 
+    def add_line(self, text: str) -> None:
+        """Add a line of the trainer's own to the log."""
+        self._append(f"\n{text}\n".encode())
+
     def _copy(self, reader: int) -> None:
         with os.fdopen(reader, "rb", buffering=0) as pipe:
             while chunk := pipe.read(_CHUNK_BYTES):

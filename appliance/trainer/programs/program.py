@@ -21,13 +21,14 @@ from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap, site_customization
 from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
-from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
+from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL, find_descendants
 from appliance.trainer.programs.echo import Echo
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
+from appliance.trainer.programs.process_usage import Usage, dump_stacks, measure_usage
 from appliance.trainer.programs.site_settings import SiteSettings
 
 TERMINATION_TIMEOUT_S = 5.0
@@ -40,6 +41,7 @@ class Program:
 
     Attributes:
         scratch: holds temporary files, until ``close``.
+        may_restart: whether the site lets the trainer restart a program that hangs.
     """
 
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
@@ -48,6 +50,7 @@ class Program:
         require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study
+        self.may_restart = site.machine.restart_hung
         self._bundle = bundle
         self._site = site
         self._process: subprocess.Popen[bytes] | None = None
@@ -145,6 +148,24 @@ class Program:
             return self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
+
+    def usage(self) -> Usage:
+        """Return what all of the program's processes have used."""
+        return measure_usage(self._descendants())
+
+    def dump_stacks(self) -> None:
+        """Write the stacks of the threads of all its Python processes to the log."""
+        if self._log is not None:
+            dump_stacks(self._descendants(), self._log.add_line)
+
+    def _descendants(self) -> list[int]:
+        return [] if self.pid is None else find_descendants(root=self.pid)
+
+    def kill(self) -> None:
+        """End the program at once. One that hangs would never finish its handler of SIGTERM."""
+        if self._process is not None:
+            self._process.send_signal(KILL_ALL_SIGNAL)
+            self.wait(TERMINATION_TIMEOUT_S)
 
     def failure(self) -> Failure:
         """Return why the program has exited."""

@@ -31,6 +31,7 @@ from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
+from appliance.trainer.programs.hangs import HangWatch
 from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
@@ -40,8 +41,6 @@ from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_
 
 POLL_INTERVAL_S = 0.25
 SERVER_APP_POLL_INTERVAL_S = 1.0
-INITIAL_MODEL_TIMEOUT_S = 540.0
-"""No other study trains at this site meanwhile, and ``study start`` waits for ten minutes."""
 EXIT_GRACE_S = 10.0
 """The time for a program to exit by itself once its study is no longer open. A finished study's script gets more."""
 SWITCH_GRACE_S = 2.0
@@ -63,6 +62,7 @@ class _Outcome(Enum):
 
     UNNEEDED = auto()
     OUTLASTS_STUDY = auto()
+    HUNG = auto()
 
 
 class _ServerApp(NamedTuple):
@@ -93,6 +93,7 @@ class ProgramRunner:
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
+        self._hung_work: int | None = None
         self._server_apps: dict[str, _ServerApp] = {}
         self._server_apps_lock = threading.Lock()
         self._has_handed_over = threading.Event()
@@ -127,13 +128,18 @@ class ProgramRunner:
         try:
             with site:  # closing its connection lets the program take the work
                 data = self._wait_for_data(site, order)
+                before_start = info_decoder.decode(site.ask("GET", "/v1/site"))
                 program, bundle = self._prepare(site, study)
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 echo = LineEcho(self.output_label) if self.output_label else RawEcho()
                 program.start_training(workspace, self.socket, echo)
-                status = self._wait(site, order, program, data)
-                if status is _Outcome.OUTLASTS_STUDY:
+                hangs = HangWatch(program, workspace / LOG_FILE, before_start, self._hung_work, system_clock())
+                status = self._wait(site, order, program, data, hangs)
+                if status is _Outcome.HUNG:  # the node gives this process the same order again
+                    self._hung_work = hangs.restarted_work
+                    program.kill()
+                elif status is _Outcome.OUTLASTS_STUDY:
                     problem = finish_script(site, program, self.approvals, self._hand_over)
                 elif status is _Outcome.UNNEEDED:
                     problem = _ENDED_EARLY
@@ -183,12 +189,15 @@ class ProgramRunner:
             server_app_pids = [program.pid for program, _ in self._server_apps.values() if program.pid]
             kill_descendants(exclude=server_app_pids)
 
-    def _wait(self, site: Site, order: WorkOrder, program: Program, data: ProgramData) -> int | _Outcome:
+    def _wait(
+        self, site: Site, order: WorkOrder, program: Program, data: ProgramData, hangs: HangWatch
+    ) -> int | _Outcome:
         """Return the exit status, or why the program that still runs gets no more work."""
         study = order.study
         is_script = _is_script(study)
         unneeded_since = math.inf
-        deadline = system_clock() + INITIAL_MODEL_TIMEOUT_S
+        limit_s = study.rounds.preparation_limit_s
+        deadline = system_clock() + limit_s
         while True:
             status = program.wait(POLL_INTERVAL_S)
             if status is not None:
@@ -202,11 +211,14 @@ class ProgramRunner:
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
                 awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
                 if awaits_initial_model and system_clock() > deadline:
-                    raise OperatorError(f"the program has no initial model after {INITIAL_MODEL_TIMEOUT_S:g} s")
+                    raise OperatorError(f"the program has no initial model after {limit_s:g} s")
 
                 state = fetch_study_state(site, self.approvals, study)
                 is_open = state is LocalStudyState.ACTIVE
                 has_work = info.work_study == study.digest
+                if has_work and hangs.must_restart(site, info, system_clock()):
+                    return _Outcome.HUNG
+
                 is_between_rounds = is_open and info.work is None
                 if is_between_rounds and data.has_new_environment():
                     return _Outcome.UNNEEDED  # the next work order starts the program with the new settings

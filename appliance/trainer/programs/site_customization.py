@@ -3,10 +3,15 @@
 A program may start any other Python too, so this file must be valid for older versions.
 """
 
+import faulthandler
 import importlib.machinery
 import importlib.util
 import os
+import signal
 import sys
+
+STACK_SIGNAL = signal.SIGRTMIN + 1
+"""Makes a process print the stacks of its threads. A forked worker inherits the handler."""
 
 
 def _run_hidden_module() -> None:
@@ -20,6 +25,7 @@ def _run_hidden_module() -> None:
 
 
 if __name__ == "sitecustomize":
+    faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
     if tuple(sys.version_info) >= (3, 11):
         from appliance.trainer.vision import declare_operators
 

@@ -1,0 +1,125 @@
+"""Tells a program that hangs from one that is slow, and tells the node about both."""
+
+import contextlib
+import logging
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.notices import NoticesReport
+from appliance.site.client import Site
+from appliance.site.work_orders import HangReport, SiteInfo, StepsReport
+from appliance.trainer.programs.process_usage import Usage
+from appliance.trainer.programs.program import Program
+
+MIN_IDLE_S = 3.0
+MAX_IDLE_S = 300.0
+IDLE_SHARE_OF_DEADLINE = 1 / 3
+"""The rest of the deadline remains for the restart."""
+MIN_CPU_SHARE = 0.02
+"""Of one core. Heartbeats, and a process that polls for a deadlocked worker, use less."""
+MAX_START_UP_S = 1800.0
+"""For this long, a program that computes or reads advances the work, although it has not requested it yet."""
+_MIN_SAMPLE_INTERVAL_S = 0.5
+_SAMPLES_PER_LIMIT = 20
+
+log = logging.getLogger(__name__)
+
+
+def wait_marker(scratch: Path) -> Path:
+    """Return a file that exists while this package's own code waits on purpose, in a program's process."""
+    return scratch / "waits"
+
+
+class HangWatch:
+    """Watches one run of a program. It hangs if it has work, but neither advances, computes, reads nor writes.
+
+    Attributes:
+        restarted_work: the work for which the program was last restarted.
+    """
+
+    def __init__(
+        self, program: Program, log_path: Path, before_start: SiteInfo, restarted_work: int | None, now: float
+    ) -> None:
+        self.restarted_work = restarted_work
+        self._program = program
+        self._log_path = log_path
+        self._claims_before_start = before_start.claims
+        self._started_at = now
+        idle_s = program.study.rounds.deadline_s * IDLE_SHARE_OF_DEADLINE
+        self._limit_s = min(max(idle_s, MIN_IDLE_S), MAX_IDLE_S)
+        self._interval_s = max(self._limit_s / _SAMPLES_PER_LIMIT, _MIN_SAMPLE_INTERVAL_S)
+
+        self._sampled_at = now
+        self._idle_s = 0.0
+        self._usage = Usage()
+        self._position = before_start.work, before_start.advances
+        self._reported_work: int | None = None
+
+    def must_restart(self, site: Site, info: SiteInfo, now: float) -> bool:
+        """Look at a program that has work. Report any hang, and return whether to restart the program."""
+        if info.work is None or now < self._sampled_at + self._interval_s:
+            return False
+        # During a longer gap, the program had no work, or the node or this process stood still.
+        self._idle_s += min(now - self._sampled_at, 2 * self._interval_s)
+        self._sampled_at = now
+
+        is_busy = self._has_used_resources()
+        is_starting = info.claims == self._claims_before_start and now < self._started_at + MAX_START_UP_S
+        if is_busy and is_starting:
+            _send(site, info.work, "steps", StepsReport())
+
+        position = info.work, info.advances
+        if is_busy or position != self._position or wait_marker(self._program.scratch).exists():
+            self._position = position
+            self._idle_s = 0.0
+            self._withdraw_report(site)
+            return False
+
+        if self._idle_s < self._limit_s or self._reported_work == info.work:
+            return False
+        return self._on_hang(site, info.work)
+
+    def _has_used_resources(self) -> bool:
+        """Return whether the program has computed, read or written since the last call that returned True."""
+        usage = self._program.usage()
+        cpu_s = abs(usage.cpu_s - self._usage.cpu_s)  # it falls if a process ends unreaped
+        if cpu_s < MIN_CPU_SHARE * self._limit_s and usage.io_bytes == self._usage.io_bytes:
+            return False
+        self._usage = usage
+        return True
+
+    def _withdraw_report(self, site: Site) -> None:
+        if self._reported_work is not None:
+            _send(site, self._reported_work, "hang", HangReport())
+        self._reported_work = None
+
+    def _on_hang(self, site: Site, work: int) -> bool:
+        self._program.dump_stacks()
+        name = self._program.study.name
+        finding = f"neither computed nor read for {self._limit_s:.0f} s"
+        stacks = f"the stacks of its threads are in {self._log_path}"
+
+        restarts = self._program.may_restart and self.restarted_work != work
+        if restarts:
+            self.restarted_work = work
+            text = f"the program of {name} hung, and was restarted: it {finding}; {stacks}"
+            _send(site, work, "steps", StepsReport(steps=0))
+            notice = f"it hung, and was restarted; {stacks}"  # unlike the report, it outlasts the work
+            _send(site, work, "notices", NoticesReport({"hung": notice}))
+        else:
+            self._reported_work = work
+            reason = "it was already restarted for this work"
+            if not self._program.may_restart:
+                reason = "trainer.restart_hung is false"
+            text = f"the program of {name} hangs or waits: it has {finding}. It is left running, as {reason}; {stacks}"
+
+        log.warning("%s", text)
+        _send(site, work, "hang", HangReport(text))
+        return restarts
+
+
+def _send(site: Site, work: int, route: str, report: msgspec.Struct) -> None:
+    with contextlib.suppress(OperatorError):  # the work has ended, or the node is down or of release 0.7
+        site.ask("PUT", f"/v1/work/{work}/{route}", msgspec.json.encode(report))

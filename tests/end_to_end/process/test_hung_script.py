@@ -1,0 +1,63 @@
+"""A bundle's script on real nodes, whose DataLoader deadlocks once."""
+
+import contextlib
+
+import pytest
+
+from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.test_script_end import edit, workspace
+from tests.end_to_end.process.waiting import until
+
+pytestmark = pytest.mark.timeout(300)
+
+SCRIPT = """\
+import multiprocessing, os, time
+import torch
+from p2pfl_node import federate
+
+class Rows(torch.utils.data.Dataset):
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        if epoch == 1 and index == 5 and os.path.exists("hang"):
+            os.remove("hang")
+            multiprocessing.Event().wait()
+        return torch.ones(1)
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for epoch in federate(model, lambda: {"loss": 1.0}, train_samples=20, val_samples=20, keep=[optimizer]):
+    if epoch == 0 and "node1" in os.getcwd():
+        open("hang", "w").close()
+    for batch in torch.utils.data.DataLoader(Rows(), num_workers=1):
+        model(batch).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(0.25)
+"""
+
+
+@pytest.mark.release
+def test_deadlocked_worker_is_restarted_and_its_site_counts(tmp_path):
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "train.py").write_text(SCRIPT)
+    with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        cluster.run("study", "new", "hung", "--bundle", source, "--task", "train.py")
+        edit(cluster, "hung", last=2, deadline_s=12.0)
+        cluster.run("study", "start", "hung.toml")
+
+        site = cluster["node1"]
+        until(lambda: "hang" in site.status().fault_areas, "status reports the hang", within_s=200)
+        until(lambda: "of 20 (about" in site.status().underway, "the steps and the time left", within_s=100)
+        cluster.wait_state("hung", "finished")
+
+        assert {model.updates for model in site.lineage()[1:]} == {3}
+        assert site.status().faults == []
+        assert [bool(cluster.view("hung", node).notices) for node in cluster.nodes] == [False, True, False]
+        log = (workspace(cluster, "hung", "node1") / "program-output.log").read_text()
+        assert "in __getitem__" in log
+        assert "in _try_get_data" in log

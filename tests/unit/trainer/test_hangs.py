@@ -1,0 +1,73 @@
+"""When the trainer takes a program for hung."""
+
+import json
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from appliance.protocol.settings import Rounds
+from appliance.protocol.study import Study
+from appliance.site.work_orders import SiteInfo
+from appliance.trainer.programs.hangs import MAX_START_UP_S, HangWatch, wait_marker
+from appliance.trainer.programs.process_usage import Usage
+
+
+class Run:
+    """One run of a program, whose usage is a function of the time."""
+
+    def __init__(self, scratch, usage=lambda _: Usage(), *, deadline_s=600.0, may_restart=True, restarted_work=None):
+        study = Study("s", rounds=Rounds(deadline_s=deadline_s))
+        self.now = 0
+        self.program = Mock(study=study, scratch=scratch, may_restart=may_restart, usage=lambda: usage(self.now))
+        self.reports = []
+        self.watch = HangWatch(self.program, Path("log"), SiteInfo(work=1), restarted_work, self.now)
+
+    def ask(self, _method, path, body):
+        self.reports.append((self.now, path.rpartition("/")[2], json.loads(body)))
+
+    def restarts_at(self, until_s, info=lambda _: SiteInfo(work=1, claims=1)):
+        while self.now < until_s:
+            self.now += 1
+            if self.watch.must_restart(self, info(self.now), self.now):
+                return self.now
+        return None
+
+
+@pytest.mark.parametrize(("deadline_s", "expected_s"), [(1, 3), (12, 4), (600, 200), (86400, 300)])
+def test_program_that_only_polls_is_restarted(tmp_path, deadline_s, expected_s):
+    run = Run(tmp_path, lambda now: Usage(cpu_s=now * 0.01), deadline_s=deadline_s)
+    assert run.restarts_at(400) == expected_s
+    run.program.dump_stacks.assert_called_once()
+
+
+@pytest.mark.parametrize("usage", [lambda now: Usage(cpu_s=now * 0.05), lambda now: Usage(io_bytes=now // 100)])
+def test_program_that_computes_or_reads_slowly_is_left_alone_but_does_not_advance(tmp_path, usage):
+    run = Run(tmp_path, usage)
+    assert run.restarts_at(450) is None
+    assert not run.reports
+
+
+def test_idle_program_is_left_alone_while_it_advances_or_waits_for_the_server_app(tmp_path):
+    run = Run(tmp_path, deadline_s=12)
+    assert run.restarts_at(20, lambda now: SiteInfo(work=1, claims=1, advances=now // 3)) is None
+    wait_marker(tmp_path).touch()
+    assert run.restarts_at(40) is None
+    assert not run.reports
+
+
+@pytest.mark.parametrize("options", [{"may_restart": False}, {"restarted_work": 1}])
+def test_hang_is_only_reported_until_the_program_continues(tmp_path, options):
+    run = Run(tmp_path, lambda now: Usage(cpu_s=max(0, now - 20)), deadline_s=12, **options)
+    assert run.restarts_at(30) is None
+    assert [(at, route, bool(body["text"])) for at, route, body in run.reports] == [
+        (4, "hang", True),
+        (21, "hang", False),
+    ]
+
+
+def test_start_up_advances_the_work_for_a_limited_time(tmp_path):
+    run = Run(tmp_path, lambda now: Usage(cpu_s=now))
+    for run.now in (10, MAX_START_UP_S - 10, MAX_START_UP_S + 10):
+        run.watch.must_restart(run, SiteInfo(work=1), run.now)
+    assert [at for at, _, _ in run.reports] == [10, MAX_START_UP_S - 10]
