@@ -24,7 +24,7 @@ HEARTBEAT_S = 5.0
 """The interval at which the node hears from a program that is busy."""
 MIN_HEARTBEAT_S = 0.5
 INITIAL_EVALUATION_TIMEOUT_S = 240.0
-"""How long a new study waits for the names of its metrics. ``study start`` itself waits for ten minutes."""
+"""How long a new study waits for the names of its metrics, unless its ``rounds.max_training_s`` allows more."""
 
 _INTERRUPTIONS = (NodeGoneError, RoundOverError)
 _SCHEDULING_FIELDS = ("number", "round")
@@ -218,7 +218,11 @@ class WorkLoop:
 
     def _send_heartbeats(self, work: "_LoopWork", done: threading.Event) -> None:
         """Tell the node that the program is alive. While the program is busy, submit new studies' initial models."""
-        deadline = time.monotonic() + INITIAL_EVALUATION_TIMEOUT_S
+        timeout_s = INITIAL_EVALUATION_TIMEOUT_S
+        if isinstance(work, _InitialEvaluation):
+            # The other half is for loading the data.
+            timeout_s = max(timeout_s, work.study["rounds"].get("max_training_s", 0.0) / 2)
+        deadline = time.monotonic() + timeout_s
         interval_s = _heartbeat_interval_s(work.study["rounds"]["deadline_s"])
         with contextlib.closing(self.node.copy()) as node:
             while not done.wait(interval_s):

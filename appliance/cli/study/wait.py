@@ -416,6 +416,10 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
     if view.grace_left_s:
         yield ("grace", *view.grace_left_s), [f"{view.name} is {_describe_grace(view)}"]
 
+    for study in status.studies:  # another study's round holds up this one too
+        if wait := study.extended_wait:
+            yield ("extended", study.name), [f"{study.name}: {wait.text}", f"  To end the wait: {wait.command}"]
+
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
         return  # the progress bar shows the missing approvals, and automatic approvals are about to arrive
     if view.command:

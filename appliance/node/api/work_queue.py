@@ -34,6 +34,7 @@ from appliance.site.work_orders import (
     WorkOrder,
     WorkResult,
 )
+from appliance.task_types.registry import task_type
 
 IDLE_TRAINER_TIMEOUT_S = 20.0
 """Time without contact after which an idle trainer is reported as missing. A restart takes less."""
@@ -44,7 +45,7 @@ OTHER_STUDY_TIMEOUT_S = 60.0
 """How long an initial model or an analysis waits for a trainer that polls for another study only. No training runs
 meanwhile."""
 OTHER_WORK_TIMEOUT_S = 540.0
-"""How long an initial model or an analysis waits for a busy trainer. ``study start`` waits for ten minutes."""
+"""How long an initial model or an analysis waits for a busy trainer. ``study start`` waits for at least ten minutes."""
 REFUSAL_LOG_INTERVAL_S = 3600.0
 
 _NO_TRAINER_MESSAGE = (
@@ -256,6 +257,9 @@ class WorkQueue:
         assignment = self.find(number)
         if assignment is not None:
             assignment.record_fraction(fraction_done)
+            # A task also reports while it loads or evaluates, and its trainer kills it if it hangs.
+            if assignment.is_with_trainer and not task_type(assignment.order.study.task).runs_program:
+                assignment.advances += 1
             assignment.problem = problem
             if fraction_done:
                 self._record_success(assignment)

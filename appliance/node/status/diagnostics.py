@@ -70,6 +70,13 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
         if round_progress:
             round_progress += f" This site is at {steps}."
 
+    for study in status.studies:
+        if wait := study.extended_wait:
+            sentences = f" {wait.text} To end the wait: {wait.command}"
+            underway += sentences
+            if round_progress:
+                round_progress += sentences
+
     return replace(
         status,
         nodes=build_node_views(status),

@@ -224,7 +224,7 @@ class FederatedLoop:
                 "schedule-behind",
                 f"in round {round_.number}, this site lacked the state of {missed} of the earlier rounds, so a "
                 "scheduler in keep is that far behind the other sites'. Compute the learning rate from the loop's "
-                f"{self._schedule.noun}, or raise rounds.deadline_s if this site was late",
+                f"{self._schedule.noun}, or raise rounds.max_training_s if this site was late",
             )
 
     def _announce_training(self, round_: Round) -> None:

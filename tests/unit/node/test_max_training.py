@@ -1,14 +1,17 @@
 """What ``rounds.max_training_s`` changes outside the rounds. ``test_slow_sites.py`` has the rounds."""
 
+import asyncio
 import tomllib
 
 import pytest
 
 from appliance.drafting.study_text import Target, render_script
-from appliance.protocol.settings import Rounds
+from appliance.node.api.work_queue import WorkQueue
+from appliance.protocol.settings import Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import required_features
 from appliance.readiness.run_warnings import slow_round_warning
+from appliance.site.work_orders import Assignment, WorkOrder
 
 PATIENT = Rounds(max_training_s=43200.0)
 
@@ -30,6 +33,19 @@ def test_key_is_drafted_only_if_all_members_know_it(protocol, drafted):
 )
 def test_check_warns_of_a_round_that_outlasts_the_wait(rounds, round_s, warns):
     assert bool(slow_round_warning(rounds, round_s)) == warns
+
+
+@pytest.mark.parametrize(("task", "advances"), [("tabular", True), ("script", False)])
+def test_report_without_a_fraction_advances_a_task_but_no_script(task, advances):
+    async def scenario():
+        queue = WorkQueue(lambda: 0.0, None)
+        assignment = Assignment(WorkOrder("judge", 1, None, Study("slow", task=TaskSettings(task))))
+        assignment.is_with_trainer = True
+        queue._enqueue(assignment)
+        queue.on_progress(assignment.order.number, 0.0, "")
+        assert bool(assignment.advances) == advances
+
+    asyncio.run(scenario())
 
 
 def test_preparation_gets_as_long_as_a_round_and_at_least_nine_minutes():
