@@ -15,7 +15,7 @@ from appliance.site.steps import StepReporter, counting_forward_passes
 from appliance.trainer.flower.app import App, arrays_in, decode, encode, with_dtypes, with_zeroed_integers
 from appliance.trainer.flower.exchange_files import read_arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import Message, Plan, read_plan
-from appliance.trainer.programs.bootstrap import read_setup
+from appliance.trainer.programs.bootstrap import read_setup, start_up_marker
 
 _REPORT_INTERVAL_S = 1.0
 
@@ -65,6 +65,7 @@ def main(step: str, round_number: str, node_id: str, state_path: str, work_numbe
     context = app.context(int(node_id), setup["node_config"], state)
     del state  # the context has a decoded copy, which may be as large as the model
     app.load_client()  # first, because it may import PyTorch
+    start_up_marker(scratch).unlink(missing_ok=True)
     counting = counting_forward_passes() if step == "evaluate" else contextlib.nullcontext()
     with _reporting_steps(int(work_number)), counting:
         reply = app.call_client(message, content, context)

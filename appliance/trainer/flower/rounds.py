@@ -26,7 +26,6 @@ from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
 from appliance.trainer.loading.scratch_directory import copy_working_files
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.failures import Failure
-from appliance.trainer.programs.hangs import wait_marker
 from appliance.trainer.programs.program import describe_exit
 from appliance.trainer.programs.runner import POLL_INTERVAL_S, followed_decoder
 
@@ -128,7 +127,7 @@ class FlowerSite:
 
         is_final_evaluation = not work.study_round
         if is_final_evaluation:
-            marker = wait_marker(self._scratch)
+            marker = bootstrap.wait_marker(self._scratch)
             marker.touch()
             try:
                 self._wait_for_server_app(work, start)
@@ -191,6 +190,7 @@ class FlowerSite:
         """Send a message to the ClientApp, keep its reply for the follower, and return the reply's metrics."""
         node_id = zlib.crc32(work.site.encode())
         state_path = state or ""
+        bootstrap.start_up_marker(self._scratch).touch()
         failure = self._run_module(work, "client", step, number, node_id, state_path, work.number)
         if failure is not None:
             return failure

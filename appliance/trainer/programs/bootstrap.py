@@ -58,6 +58,16 @@ def failure_path(scratch: str | Path) -> Path:
     return Path(scratch, "failure.json")
 
 
+def wait_marker(scratch: Path) -> Path:
+    """Return a file that exists while this package's own code waits on purpose, in a program's process."""
+    return scratch / "waits"
+
+
+def start_up_marker(scratch: Path) -> Path:
+    """Return a file that exists while a ClientApp is imported, which happens again for each message."""
+    return scratch / "starts"
+
+
 def exit_now(status: int) -> NoReturn:
     """Exit from any thread. Flower's threads would swallow an exception, and a script's threads might never end."""
     sys.stdout.flush()

@@ -10,6 +10,7 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.notices import NoticesReport
 from appliance.site.client import Site
 from appliance.site.work_orders import HangReport, SiteInfo, StepsReport
+from appliance.trainer.programs.bootstrap import start_up_marker, wait_marker
 from appliance.trainer.programs.process_usage import Usage
 from appliance.trainer.programs.program import Program
 
@@ -20,16 +21,11 @@ IDLE_SHARE_OF_DEADLINE = 1 / 3
 MIN_CPU_SHARE = 0.02
 """Of one core. Heartbeats, and a process that polls for a deadlocked worker, use less."""
 MAX_START_UP_S = 1800.0
-"""For this long, a program that computes or reads advances the work, although it has not requested it yet."""
+"""For this long, a program that computes or reads advances the work, although it is still starting."""
 _MIN_SAMPLE_INTERVAL_S = 0.5
 _SAMPLES_PER_LIMIT = 20
 
 log = logging.getLogger(__name__)
-
-
-def wait_marker(scratch: Path) -> Path:
-    """Return a file that exists while this package's own code waits on purpose, in a program's process."""
-    return scratch / "waits"
 
 
 class HangWatch:
@@ -46,7 +42,7 @@ class HangWatch:
         self._program = program
         self._log_path = log_path
         self._claims_before_start = before_start.claims
-        self._started_at = now
+        self._start_up_until = now + MAX_START_UP_S
         idle_s = program.study.rounds.deadline_s * IDLE_SHARE_OF_DEADLINE
         self._limit_s = min(max(idle_s, MIN_IDLE_S), MAX_IDLE_S)
         self._interval_s = max(self._limit_s / _SAMPLES_PER_LIMIT, _MIN_SAMPLE_INTERVAL_S)
@@ -66,8 +62,10 @@ class HangWatch:
         self._sampled_at = now
 
         is_busy = self._has_used_resources()
-        is_starting = info.claims == self._claims_before_start and now < self._started_at + MAX_START_UP_S
-        if is_busy and is_starting:
+        is_starting = info.claims == self._claims_before_start or start_up_marker(self._program.scratch).exists()
+        if not is_starting:
+            self._start_up_until = now + MAX_START_UP_S
+        elif is_busy and now < self._start_up_until:
             _send(site, info.work, "steps", StepsReport())
 
         position = info.work, info.advances

@@ -9,7 +9,8 @@ import pytest
 from appliance.protocol.settings import Rounds
 from appliance.protocol.study import Study
 from appliance.site.work_orders import SiteInfo
-from appliance.trainer.programs.hangs import MAX_START_UP_S, HangWatch, wait_marker
+from appliance.trainer.programs.bootstrap import start_up_marker, wait_marker
+from appliance.trainer.programs.hangs import MAX_START_UP_S, HangWatch
 from appliance.trainer.programs.process_usage import Usage
 
 
@@ -66,8 +67,11 @@ def test_hang_is_only_reported_until_the_program_continues(tmp_path, options):
     ]
 
 
-def test_start_up_advances_the_work_for_a_limited_time(tmp_path):
+@pytest.mark.parametrize("is_client_app", [False, True])
+def test_start_up_advances_the_work_for_a_limited_time(tmp_path, is_client_app):
+    if is_client_app:
+        start_up_marker(tmp_path).touch()
     run = Run(tmp_path, lambda now: Usage(cpu_s=now))
     for run.now in (10, MAX_START_UP_S - 10, MAX_START_UP_S + 10):
-        run.watch.must_restart(run, SiteInfo(work=1), run.now)
+        run.watch.must_restart(run, SiteInfo(work=1, claims=int(is_client_app)), run.now)
     assert [at for at, _, _ in run.reports] == [10, MAX_START_UP_S - 10]
