@@ -2,8 +2,9 @@
 
     python forwarder.py SITES LOSS DELAY_S SEED
 
-It creates one TAP device for each site, prints a line, and forwards until its stdin closes. A TAP device has no
-offloads, so the kernel segments the packets first, and a loss costs one packet of at most the MTU.
+It creates one TAP device for each site, prints a line, and forwards until its stdin closes. With losses, the kernel
+segments the packets first, so that a loss costs one packet of at most the MTU. Without losses, the devices offload
+TCP's segmentation. Otherwise this process would be the bottleneck of fast links, and its queue would add to the delay.
 """
 
 import contextlib
@@ -19,9 +20,12 @@ from collections.abc import Iterator
 
 QUEUE_PACKETS = 10_000
 """The length of a TAP device's queue. It must not overflow while this process waits for a core."""
-_TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
+_TUNSETIFF, _IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR = 0x400454CA, 0x0002, 0x1000, 0x4000
+_TUNSETOFFLOAD, _TUN_F_CSUM, _TUN_F_TSO4 = 0x400454D0, 0x01, 0x02
+_DESTINATION, _ETHERTYPE = slice(10, 16), slice(22, 24)
+"""Positions in a frame, which begins with the 10 bytes of a ``virtio_net_hdr`` that describe its offloads."""
 _ETHERTYPE_IPV4 = b"\x08\x00"
-_MAX_FRAME_BYTES = 2048
+_MAX_FRAME_BYTES = 66_000
 _BATCH_FRAMES = 64
 
 
@@ -47,8 +51,8 @@ def forward(taps: list[int], loss: float, delay_s: float, seed: int) -> None:
             return
         for source in readable:
             for frame in _read_frames(source):
-                target = by_address.get(frame[:6])
-                if frame[12:14] != _ETHERTYPE_IPV4:
+                target = by_address.get(frame[_DESTINATION])
+                if frame[_ETHERTYPE] != _ETHERTYPE_IPV4:
                     # ARP is local to a real site, so it is neither lost nor delayed.
                     for tap in set(taps) - {source} if target is None else {target}:
                         _write_frame(tap, frame)
@@ -69,16 +73,18 @@ def _write_frame(tap: int, frame: bytes) -> None:
         os.write(tap, frame)
 
 
-def _open_tap(name: str) -> int:
+def _open_tap(name: str, *, offloads: bool) -> int:
     tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-    fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI))
+    fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR))
+    if offloads:
+        fcntl.ioctl(tap, _TUNSETOFFLOAD, _TUN_F_CSUM | _TUN_F_TSO4)
     return tap
 
 
 def main() -> None:
     """Run the command line."""
     sites, loss, delay_s, seed = sys.argv[1:]
-    taps = [_open_tap(tap_name(site)) for site in range(int(sites))]
+    taps = [_open_tap(tap_name(site), offloads=float(loss) == 0) for site in range(int(sites))]
     print("ready", flush=True)
     forward(taps, float(loss), float(delay_s), int(seed))
 

@@ -1,5 +1,6 @@
 """The limited links: rates, loss, delay, firewalls and faults, in real network namespaces."""
 
+import json
 import shutil
 import subprocess
 import sys
@@ -92,6 +93,15 @@ def test_forwarder_drops_and_delays_packets() -> None:
         delays = [float(line) for line in process.communicate()[0].split()]
     assert 130 < len(delays) < 170
     assert 0.05 <= min(delays) < 0.1
+
+
+@pytest.mark.parametrize(("loss", "offload"), [(0.0, True), (0.0001, False)])
+def test_forwarder_gets_large_packets_only_without_losses(loss: float, offload: bool) -> None:
+    with limited_network([Link(1000)] * 2, Impairment(loss, delay_s=0.001)) as (sender, receiver):
+        measure_tcp_mbit(sender, receiver, 0.2)
+        [tap] = json.loads(sender.hub.run("ip", "-json", "-statistics", "link", "show", "tap0"))
+    forwarded = tap["stats64"]["tx"]
+    assert (forwarded["bytes"] / forwarded["packets"] > 1600) == offload
 
 
 def test_outbound_only_site_dials_but_accepts_nothing() -> None:
