@@ -15,6 +15,7 @@ import aiohttp
 import msgspec
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.http import HttpProcessingError
 from aiohttp.payload import BytesPayload
 from aiohttp.tracing import Trace
@@ -177,6 +178,13 @@ class _Connector(aiohttp.BaseConnector):
             sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]  # None once closed
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _CHUNK_BYTES // 2)
         return protocol
+
+    def _release(self, key: ConnectionKey, protocol: ResponseHandler, *, should_close: bool = False) -> None:
+        """Reuse the latest connection first. aiohttp takes the one that was idle longest, which is in slow start."""
+        super()._release(key, protocol, should_close=should_close)
+        idle = self._conns.get(key)
+        if idle and idle[-1][0] is protocol:
+            idle.rotate()
 
 
 class PeerClient:

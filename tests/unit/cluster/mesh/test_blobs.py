@@ -83,6 +83,14 @@ async def test_ranges_are_read_over_one_connection(cluster, post_quantum):
             await read(mesh, 0, len(CONTENT) + 1)
 
 
+async def test_consecutive_pulls_use_the_same_of_several_idle_connections(cluster):
+    async with cluster.mesh("node0", open_blob=open_blob) as server, cluster.mesh("node1") as mesh:
+        await asyncio.gather(read(mesh, 0, 10), read(mesh, 0, 10))
+        for _ in range(4):
+            await read(mesh, 0, 10)
+        assert sorted(connection._request_count for connection in server._server._connections) == [1, 5]
+
+
 async def test_hybrid_suite_never_sends_a_model_under_tls_alone(cluster, monkeypatch):
     monkeypatch.setattr(blobs, "SILENCE_TIMEOUT_S", 0.5)
     async with cluster.mesh("node0", open_blob=open_blob, post_quantum=True) as server, cluster.mesh("node1") as mesh:
