@@ -33,7 +33,7 @@ from appliance.protocol.settings import Member, join_host_port
 from appliance.sdk.client import NodeApi
 
 RETRY_INTERVAL_S = 2.0
-_MAX_LINGER_S = 30.0
+_MAX_LINGER_S = 90.0
 """Bounds the wait for a peer's test that is still in progress when this site's tests end."""
 _POLL_INTERVAL_S = 0.1
 _REJECTIONS: tuple[Cause, ...] = ("rejected", "broken")
@@ -41,6 +41,7 @@ _NO_ANSWER_ADVICE = (
     "{node} answers only while its node or check --peers --wait runs. If one does, check its address, and the "
     "firewalls at both sites."
 )
+_TCP_ADVICE = "To lift the limits, add these lines to /etc/sysctl.d/90-p2pfl-node.conf, and run sysctl --system:"
 
 
 def check_peers(config: Config, wait_s: float) -> None:
@@ -210,10 +211,20 @@ class _PeerCheck:
             for step, text in self._rows(peer):
                 yield wrap(text, prefix=f"  {step:15}")
 
+        yield from self._format_tcp_settings()
+
         variable = find_proxy_variable(os.environ)
         if self.failed_peers and variable and self._config.network.proxy is None:
             hint = 'the node ignores it. To use that proxy, set proxy = "environment" under [network] in node.toml.'
             yield "\n" + wrap(f"{variable} is set, but {hint}")
+
+    def _format_tcp_settings(self) -> Iterator[str]:
+        """Yield the remedy for the limits of all paths. The settings are not wrapped, so that they can be copied."""
+        settings = {limit.setting for report in self._reports.values() for limit in report.limits}
+        if settings:
+            yield "\n" + wrap(_TCP_ADVICE)
+            for setting in sorted(settings):
+                yield f"  {setting}"
 
     def _rows(self, peer: NodeName) -> Iterator[tuple[str, str]]:
         """Yield the heading and the text of each row in the report on a peer."""
@@ -221,6 +232,8 @@ class _PeerCheck:
         route = self._other_route(peer)
         if report is not None:
             yield from report.steps.items()
+            for limit in report.limits:
+                yield "limit", limit.reason
         elif self._members[peer].is_outbound_only:
             yield "not tested", "run check --peers there"
         else:

@@ -5,8 +5,10 @@ A probe is an HTTP request on an authenticated connection. Its body is padding, 
 
 import asyncio
 import contextlib
+import math
 import re
 import ssl
+from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -15,6 +17,7 @@ from aiohttp import web
 from cryptography import x509
 
 from appliance.cluster.mesh.dialer import HandshakeTimeoutError, TlsDialer, describe_connection_error
+from appliance.cluster.mesh.tcp_limits import TcpLimit, Throughput, find_tcp_limits
 from appliance.cluster.pki.certificates import X509_ERRORS
 from appliance.cluster.pki.identity import ALPN_HTTP
 from appliance.cluster.pki.tls import get_peer
@@ -39,8 +42,17 @@ _LARGE_BYTES = 20_000
 """More than two jumbo frames."""
 _SMALL_SEGMENT_BYTES = 536
 """The segment size that every IPv4 path must carry (RFC 9293, 3.7.1)."""
-_MEASURE_S = 1.0
-_MAX_MEASURE_BYTES = 8 * 2**20
+_ROUND_TRIP_SAMPLES = 3
+_MEASURE_ROUND_TRIPS = 20
+"""About half of them pass in slow start."""
+_MIN_MEASURE_S = 1.0
+_MAX_MEASURE_S = 4.0
+_LONG_PATH_S = 0.005
+_MAX_SHORT_PATH_BYTES = 8 * 2**20
+_MAX_LONG_PATH_BYTES = 64 * 2**20
+_PIPELINED_ROUND_TRIPS = 6
+"""The unanswered probes hold the bytes of this many round trips at the mean rate so far, so that the rate can grow."""
+_MAX_PIPELINED = 24
 _MAX_ISSUER_CHARACTERS = 120
 
 
@@ -81,11 +93,13 @@ class PathReport:
         steps: the steps that passed, each with what it found.
         failure: why the next step failed; None if the path works.
         is_checking: whether ``check --peers`` has answered, rather than a running node.
+        limits: this site's kernel settings that limit the throughput.
     """
 
     steps: dict[str, str] = field(default_factory=dict)
     failure: Failure | None = None
     is_checking: bool = False
+    limits: list[TcpLimit] = field(default_factory=list)
 
 
 class _Channel:
@@ -98,10 +112,15 @@ class _Channel:
 
     async def exchange(self, sent: int, wanted: int, seconds: float) -> int:
         """Send ``sent`` and receive ``wanted`` bytes of padding, and return the HTTP status. Raises OSError."""
+        self._send(sent, wanted)
+        return await self._receive(wanted, seconds)
+
+    def _send(self, sent: int, wanted: int) -> None:
         headers = f"Host: peer\r\nContent-Length: {sent}\r\n{_REPLY_BYTES_HEADER}: {wanted}"
         request_head = f"POST {PROBE_PATH} HTTP/1.1\r\n{headers}\r\n\r\n"
         self.transport.write(request_head.encode() + bytes(sent))
 
+    async def _receive(self, wanted: int, seconds: float) -> int:
         try:
             async with asyncio.timeout(seconds):
                 head = await self._reader.readuntil(b"\r\n\r\n")
@@ -114,24 +133,59 @@ class _Channel:
         self.is_checking = _CHECKING_HEADER.encode() in head.lower()
         return status
 
-    async def measure(self, *, is_upload: bool) -> float:
-        """Return the rate in bytes per second. The sizes double, so that a slow link is done as soon as a fast one."""
+    async def _receive_success(self, wanted: int) -> None:
+        status = await self._receive(wanted, _PADDING_TIMEOUT_S)
+        if status != HTTPStatus.OK:
+            raise ConnectionResetError(f"HTTP status {status}")
+
+    async def measure(self) -> Throughput:
+        """Measure the round-trip time, and then the rate in each direction. Raises OSError."""
         loop = asyncio.get_running_loop()
-        size = _LARGE_BYTES
-        total = 0
+        round_trip_s = math.inf
+        for _ in range(_ROUND_TRIP_SAMPLES):
+            started_at = loop.time()
+            self._send(sent=0, wanted=0)
+            await self._receive_success(wanted=0)
+            round_trip_s = min(round_trip_s, loop.time() - started_at)
+
+        upload = await self._measure_rate(round_trip_s, is_upload=True)
+        download = await self._measure_rate(round_trip_s, is_upload=False)
+        return Throughput(upload=upload, download=download, round_trip_s=round_trip_s)
+
+    async def _measure_rate(self, round_trip_s: float, *, is_upload: bool) -> float:
+        """Return the rate of the second half of the bytes, which leaves out slow start.
+
+        The sizes double, so that a slow link is done as soon as a fast one. The probes are pipelined, because a probe
+        that waits for the previous reply would measure the round trip instead of the link.
+        """
+        loop = asyncio.get_running_loop()
         started_at = loop.time()
+        duration_s = min(max(_MEASURE_ROUND_TRIPS * round_trip_s, _MIN_MEASURE_S), _MAX_MEASURE_S)
+        max_bytes = _MAX_LONG_PATH_BYTES if round_trip_s >= _LONG_PATH_S else _MAX_SHORT_PATH_BYTES
 
-        while total < _MAX_MEASURE_BYTES and loop.time() < started_at + _MEASURE_S:
-            if is_upload:
-                status = await self.exchange(sent=size, wanted=0, seconds=_PADDING_TIMEOUT_S)
-            else:
-                status = await self.exchange(sent=0, wanted=size, seconds=_PADDING_TIMEOUT_S)
-            if status != HTTPStatus.OK:
-                raise ConnectionResetError(f"HTTP status {status}")
-            total += size
-            size = min(2 * size, MAX_PROBE_BYTES)
+        pending: deque[int] = deque()
+        total = 0
+        progress = [(total, started_at)]
+        window = 0.0
+        while True:
+            size = min(total + _LARGE_BYTES, MAX_PROBE_BYTES)
+            is_over = total + sum(pending) >= max_bytes or loop.time() >= started_at + duration_s
+            has_room = len(pending) < _MAX_PIPELINED and sum(pending) <= window
+            if has_room and not is_over:
+                pending.append(size)
+                self._send(sent=size if is_upload else 0, wanted=0 if is_upload else size)
+                continue
+            if not pending:
+                break
 
-        return total / (loop.time() - started_at)
+            await self._receive_success(wanted=0 if is_upload else pending[0])
+            total += pending.popleft()
+            progress.append((total, loop.time()))
+            mean_rate = total / (loop.time() - started_at)
+            window = _PIPELINED_ROUND_TRIPS * round_trip_s * mean_rate
+
+        first_half, halfway_at = max(point for point in progress if point[0] <= total / 2)
+        return (total - first_half) / (loop.time() - halfway_at)
 
 
 class PathProbe:
@@ -174,20 +228,25 @@ class PathProbe:
         else:
             report.steps["proxy"] = f"{self._proxy.address} has resolved the name, and connected"
 
+    def _note_throughput(self, report: PathReport, throughput: Throughput) -> None:
+        upload = format_rate(throughput.upload)
+        download = format_rate(throughput.download)
+        round_trip_ms = 1000 * throughput.round_trip_s
+        report.steps["throughput"] = f"{upload} to it, {download} from it; round trip {round_trip_ms:.0f} ms"
+        if self._proxy is None:  # otherwise, this site's TCP connection ends at the proxy
+            report.limits = find_tcp_limits(throughput)
+
     async def _test(
         self, report: PathReport, throughput_lock: asyncio.Lock | None = None, max_segment: int = 0
     ) -> None:
         """Connect, exchange padding, and add each step that passes to the report. Raises OSError."""
-        loop = asyncio.get_running_loop()
         steps = report.steps
         tls = self._dialer.get_context(self._peer, ALPN_HTTP)
         async with self._open(tls, max_segment) as channel:
             self._note_connected(report)
 
             # In TLS 1.3, only the first response shows that the peer accepts this node's certificate.
-            started_at = loop.time()
             status = await channel.exchange(sent=0, wanted=0, seconds=REPLY_TIMEOUT_S)
-            round_trip_ms = 1000 * (loop.time() - started_at)
             report.is_checking = channel.is_checking
             issuer = _format_issuer(get_peer(channel.transport).certificate)
             steps["TLS"] = f"issued by {issuer}"
@@ -205,9 +264,8 @@ class PathProbe:
 
                 if throughput_lock is not None:
                     async with throughput_lock:
-                        upload = format_rate(await channel.measure(is_upload=True))
-                        download = format_rate(await channel.measure(is_upload=False))
-                    steps["throughput"] = f"{upload} to it, {download} from it; round trip {round_trip_ms:.0f} ms"
+                        throughput = await channel.measure()
+                    self._note_throughput(report, throughput)
 
     async def _explain(self, error: OSError, report: PathReport) -> Failure:
         """Return the cause of the error that ended a test. Finding the cause may take further connections."""

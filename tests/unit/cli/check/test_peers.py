@@ -8,6 +8,8 @@ from click.testing import CliRunner
 
 from appliance.cli.check import peers as peer_check
 from appliance.cli.check.command import check
+from appliance.cluster.mesh.probe import PathProbe, PathReport
+from appliance.cluster.mesh.tcp_limits import TcpLimit
 from appliance.common.errors import OperatorError
 from appliance.config.cluster_file import encode_file
 from appliance.config.config import load
@@ -54,6 +56,19 @@ async def test_sites_test_each_other_before_first_start(tmp_path, monkeypatch, c
     assert [output.count(f"\n  {step} ") for step in ("TCP", "proxy", "throughput", "inbound")] == [2, 2, 4, 4]
     assert PASSWORD not in output
     assert max(map(len, output.splitlines())) < 80
+
+
+def test_report_names_each_limit_and_prints_its_setting_once(tmp_path, monkeypatch, capsys):
+    limit = TcpLimit("the buffer is full", "net.ipv4.tcp_wmem = 4096 16384 33554432")
+
+    async def run(*_):
+        return PathReport(limits=[limit])
+
+    monkeypatch.setattr(PathProbe, "run", run)
+    files = make_sites(tmp_path, bank="127.0.0.1", clinic="127.0.0.1", lab="127.0.0.1")
+    peer_check.check_peers(load(files["bank"]), 0)
+    output = capsys.readouterr().out
+    assert (output.count(limit.reason), output.count(limit.setting)) == (2, 1)
 
 
 def test_listen_address_defaults_to_all_interfaces_for_public_host(tmp_path):

@@ -1,6 +1,7 @@
 """Probes of the path to a peer, and the causes that they find."""
 
 import asyncio
+import contextlib
 import os
 import shutil
 import ssl
@@ -17,8 +18,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from appliance.cluster.mesh import path_diagnosis, server
+from appliance.cluster.mesh import probe as probe_module
 from appliance.cluster.mesh.dialer import TlsDialer
 from appliance.cluster.mesh.probe import MAX_PROBE_BYTES, PROBE_PATH, PathProbe
+from appliance.cluster.mesh.tcp_limits import TcpLimit
 from appliance.common.routes import Failure
 from tests.proxies import inspector
 from tests.unit.cluster.mesh.loopback_cluster import until
@@ -63,6 +66,49 @@ async def test_http_error_fails_the_probe(cluster, monkeypatch, answered, last_s
     assert report.failure
     assert list(report.steps)[-1] == last_step
     assert len(requests) == answered + 1
+
+
+@contextlib.asynccontextmanager
+async def delayed_route(member, delay_s):
+    """Yield an address that leads to a member, and whose replies arrive late."""
+    loop = asyncio.get_running_loop()
+    tasks = set()
+
+    async def copy(reader, writer, seconds):
+        with contextlib.suppress(OSError):
+            while chunk := await reader.read(2**20):
+                loop.call_later(seconds, writer.write, chunk)
+        writer.transport.abort()
+
+    async def forward(reader, writer):
+        tasks.add(asyncio.current_task())
+        remote_reader, remote_writer = await asyncio.open_connection(member.host, member.mesh_port)
+        await asyncio.gather(copy(reader, remote_writer, 0), copy(remote_reader, writer, delay_s))
+
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as server:
+        yield replace(member, mesh_port=server.sockets[0].getsockname()[1])
+        await asyncio.gather(*tasks)
+
+
+@pytest.mark.slow
+async def test_throughput_of_long_path_exceeds_one_probe_per_round_trip(cluster, monkeypatch):
+    measured = []
+    limit = TcpLimit("full", "setting")
+
+    def find_limits(throughput):
+        measured.append(throughput)
+        return [limit]
+
+    monkeypatch.setattr(probe_module, "find_tcp_limits", find_limits)
+    monkeypatch.setattr(probe_module, "MAX_PROBE_BYTES", 20_000)
+    monkeypatch.setattr(probe_module, "_MAX_LONG_PATH_BYTES", 1_000_000)
+    async with cluster.mesh("node1"), delayed_route(cluster.members["node1"], delay_s=0.05) as member:
+        report = await probe(cluster, member)
+
+    [throughput] = measured
+    assert throughput.round_trip_s >= 0.05
+    assert min(throughput.upload, throughput.download) > 2 * 20_000 / 0.05
+    assert report.limits == [limit]
 
 
 async def test_other_members_certificate_is_not_taken_for_inspection(cluster):
