@@ -45,6 +45,17 @@ def test_unpacked_files_are_relabelled_immediately() -> None:
     assert unpacked
 
 
+def test_kernel_settings_change_only_on_request() -> None:
+    def requested(**variables: object) -> int:
+        tasks = yaml.safe_load((ROLE / "tasks/tcp.yml").read_text())
+        conditions = [jinja2.Environment(autoescape=True).compile_expression(task["when"]) for task in tasks]
+        return sum(condition(_read("defaults") | variables) for condition in conditions)
+
+    assert requested() == 0
+    assert requested(p2pfl_node_tcp_buffer_mib=32) == 1
+    assert requested(p2pfl_node_tcp_buffer_mib=32, p2pfl_node_tcp_congestion_control="bbr") == 2
+
+
 def test_nested_settings_become_toml() -> None:
     environment = jinja2.Environment(trim_blocks=True)  # noqa: S701 - renders TOML, and no HTML
     environment.filters |= {"to_json": json.dumps, "combine": lambda one, other, recursive: one | other}

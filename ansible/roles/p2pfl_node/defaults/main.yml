@@ -12,6 +12,8 @@ p2pfl_node_finalize: false
 p2pfl_node_python_version: "3.11"
 p2pfl_node_require_time_sync: true
 p2pfl_node_require_ping: true
+p2pfl_node_tcp_buffer_mib: 0
+p2pfl_node_tcp_congestion_control: ""
 p2pfl_node_control_command: p2pfl-node
 p2pfl_node_control_folder: "~/p2pfl-node/{{ p2pfl_node_cluster }}"
 p2pfl_node_renew_within_days: 90

@@ -77,6 +77,14 @@ argument_specs:
         type: bool
         default: true
         description: Whether to fail on a machine that can't ping the others. Disable it where ICMP is filtered.
+      p2pfl_node_tcp_buffer_mib: &tcp_buffer_mib
+        type: int
+        default: 0
+        description: The limit of each TCP send and receive buffer on the machine, such as 32. With 0, the role changes nothing.
+      p2pfl_node_tcp_congestion_control: &tcp_congestion_control
+        type: str
+        default: ""
+        description: The machine's TCP congestion control, such as C(bbr). If it is empty, the role changes nothing.
       p2pfl_node_control_command: &control_command
         type: str
         default: p2pfl-node
@@ -143,5 +151,7 @@ argument_specs:
         required: true
         description: The directory of one backup on the control machine.
       p2pfl_node_version: *version
+      p2pfl_node_tcp_buffer_mib: *tcp_buffer_mib
+      p2pfl_node_tcp_congestion_control: *tcp_congestion_control
       p2pfl_node_control_command: *control_command
       p2pfl_node_control_folder: *control_folder

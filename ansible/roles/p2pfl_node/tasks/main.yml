@@ -37,6 +37,9 @@
   when: ansible_facts.selinux.status == 'enabled' and ansible_facts.selinux.type == 'targeted'
   ansible.builtin.include_tasks: selinux_ports.yml
 
+- name: Tune TCP for long links
+  ansible.builtin.import_tasks: tcp.yml
+
 - name: Open the firewall to the members
   ansible.builtin.import_tasks: firewall.yml
 

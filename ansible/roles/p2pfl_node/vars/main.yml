@@ -3,6 +3,7 @@ p2pfl_node_packages: [p2pfl-node, p2pfl-node-core, p2pfl-trainer, p2pfl-node-sel
 p2pfl_node_pki: /etc/p2pfl-node/pki
 p2pfl_node_config: /etc/p2pfl-node/node.toml
 p2pfl_node_state: /var/lib/p2pfl-node
+p2pfl_node_sysctl_file: /etc/sysctl.d/90-p2pfl-node.conf
 p2pfl_node_first_study: /etc/p2pfl-node/study.toml
 p2pfl_node_studies: >-
   {{ {'accept': p2pfl_node_accept} | combine({'first': p2pfl_node_first_study} if p2pfl_node_accept == 'all' else {}) }}
