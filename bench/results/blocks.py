@@ -261,6 +261,16 @@ BLOCKS: Mapping[str, str] = {
             for key, label in LINK_PEERS.items()
         ),
     ),
+    "long_link": _table(
+        ("3 sites, 100 MB, 300 Mbit/s, round trip of 100 ms, BBR", "Seconds per round"),
+        (
+            *(
+                (LINK_PEERS[key], f"{{long_link[long {key} round_s]:.1f}}")
+                for key in ("p2pfl-node", "flower-start_server", "flower-fast_server")
+            ),
+            ("an all-reduce on plain TCP, without computation", "{long_link[long tcp_round_s]:.1f}"),
+        ),
+    ),
     "sizes": _table(
         (
             "Model, MB",

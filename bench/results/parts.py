@@ -124,6 +124,7 @@ def _links(output: Any) -> Results:
     results: Results = {}
     for name, case in output.items():
         results |= {f"{name} {key}": [case[key]] for key in ("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit")}
+        results[f"{name} tcp_round_s"] = _optional(case["tcp_round_s"])
         for framework, run in case["runs"].items():
             values = {key: run[key] for key in ("round_s", "elections")}
             values["sites"] = min(run["updates"], default=None)
@@ -191,7 +192,8 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "history": Benchmark("python -m bench.virtual history", _by_case_and_release),
     "virtual_rounds": Benchmark("python -m bench.virtual rounds", _by_case_and_release),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
-    "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
+    "links": Benchmark("python -m bench.wan --suite base ten lossy uneven sealed", _links, opt_in=True),
+    "long_link": Benchmark("python -m bench.wan --suite long", _links, opt_in=True),
     "sealed_memory": Benchmark(
         "python -m bench.round_cost --exchange sealed --mb 400 --nodes 3 --warm-up 1 --rounds 1", _peak_memory
     ),

@@ -60,4 +60,11 @@ SUITE: Mapping[str, Case] = {
     "lossy": Case(10, build_links(5, [50]), impairment=Impairment(0.03, 0.05), congestion_control="bbr"),
     "uneven": Case(2, build_links(5, [50, 1])),
     "sealed": Case(10, build_links(5, [50]), exchange="sealed"),
+    "long": Case(
+        100,
+        build_links(3, [300]),
+        impairment=Impairment(delay_s=0.05),
+        congestion_control="bbr",
+        flower=("start_server", "fast_server"),
+    ),
 }

@@ -115,7 +115,7 @@ def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
     stalled = measure.Result([], False, "only 0 of 3 rounds", 2)
     output = {
         name: {
-            **dict.fromkeys(("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit"), 9.0),
+            **dict.fromkeys(("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit", "tcp_round_s"), 9.0),
             "runs": {
                 framework: dataclasses.asdict(stalled if name == "ten" else complete)
                 for framework in (
@@ -131,6 +131,7 @@ def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
     assert table.count("| 4.0 | 9.0 | 9.0 | 4 | 0 |") == len(LINKS) - 1
     assert "20 Mbit/s | – | 9.0 | 9.0 | – | 2 |" in table
     assert BLOCKS["link_peers"].format_map(measured).count("| 4.0 | 1.8 |") == 7
+    assert BLOCKS["long_link"].format_map({"long_link": measured["links"]}).count("| 4.0 |") == 3
 
 
 def test_single_value_is_formatted_without_range() -> None:
