@@ -1,6 +1,7 @@
 """The wait beyond a round's deadline for sites whose work still advances, which ``rounds.max_training_s`` limits."""
 
 import math
+from dataclasses import dataclass
 
 from msgspec import UNSET, UnsetType
 
@@ -43,76 +44,89 @@ class WorkProgress:
         return percent - percent % PERCENT_STEP
 
 
-class RoundExtension:
-    """Follows the announcements. Every node does, so that the limit holds under any leader, and against a lying one.
+@dataclass(slots=True)
+class _Wait:
+    """One study's wait in the cluster's next round.
 
     Attributes:
-        sites: the advancing sites that the open round waits for, each with its progress in percent, if that is shared.
         waited_s: the time for which the round has been open with enough sites, or with an advancing one.
         ended_by: the member whose operator has ended the extension; None if nobody has.
     """
 
+    waited_s: float = 0.0
+    ended_by: NodeName | None = None
+
+
+class RoundExtension:
+    """Follows the announcements. Every node does, so that the limit holds under any leader, and against a lying one.
+
+    Only a commit resets the times. A leader could otherwise stall forever, by announcing different rounds in turn.
+
+    Attributes:
+        sites: the advancing sites that the open round waits for, each with its progress in percent, if that is shared.
+    """
+
     def __init__(self) -> None:
         self.sites: dict[NodeName, int | None] = {}
-        self.waited_s = 0.0
-        self.ended_by: NodeName | None = None
-        self._round: tuple[StudyName, Round] | None = None
+        self._round: Round = -1
+        self._waits: dict[StudyName, _Wait] = {}
         self._announcement: RoundAnnouncement | None = None
         self._announcement_age_s = 0.0
 
     def observe(self, state: StudyState, announcement: RoundAnnouncement, elapsed_s: float) -> None:
-        """Count the time since the last call, and update ``sites``."""
+        """Count the time since the last call, and update ``sites``. The announcement must be for the next round."""
         if announcement is self._announcement:
             self._announcement_age_s += elapsed_s
         else:
             self._announcement = announcement
             self._announcement_age_s = 0.0
 
-        self._select_round(announcement.study, announcement.round)
         self.sites = {}
-        if state.state != "open" or state.study.rounds.max_training_s is UNSET:
+        study = state.study
+        if state.state != "open" or study.rounds.max_training_s is UNSET:
             return
 
+        wait = self._wait(study, announcement.round)
         extension = announcement.extension
         if extension or announcement.expected >= announcement.quorum:
-            self.waited_s += elapsed_s
+            wait.waited_s += elapsed_s
         if not extension:
             return
 
         # A node that has restarted learns the time from the leader, whose word can only shorten the wait.
-        self.waited_s = max(self.waited_s, extension.waited_s)
-        self.ended_by = self.ended_by or extension.ended_by
-        if self._announcement_age_s < MAX_ANNOUNCEMENT_AGE_S and self.left_s(state.study, announcement.round) > 0:
+        wait.waited_s = max(wait.waited_s, extension.waited_s)
+        wait.ended_by = wait.ended_by or extension.ended_by
+        if self._announcement_age_s < MAX_ANNOUNCEMENT_AGE_S and self.left_s(study, announcement.round) > 0:
             sites = state.approvers(extension.sites)
-            self.sites = {site: extension.sites[site] for site in sorted(sites) if state.study.includes(site)}
+            self.sites = {site: extension.sites[site] for site in sorted(sites) if study.includes(site)}
 
-    def _select_round(self, study: StudyName, round_: Round) -> None:
-        if self._round != (study, round_):
-            self._round = study, round_
-            self.sites = {}
-            self.waited_s = 0.0
-            self.ended_by = None
+    def _wait(self, study: Study, round_: Round) -> _Wait:
+        if round_ > self._round:
+            self._round = round_
+            self._waits = {}
+        return self._waits.setdefault(study.name, _Wait())
+
+    def waited_s(self, study: Study, round_: Round) -> float:
+        return self._wait(study, round_).waited_s
 
     def left_s(self, study: Study, round_: Round) -> float:
         """Return for how much longer a round's deadline may be postponed."""
-        limit_s = study.rounds.max_training_s or 0.0
-        if self._round != (study.name, round_):
-            return limit_s
-        if self.ended_by is not None:
+        wait = self._wait(study, round_)
+        if wait.ended_by is not None or study.rounds.max_training_s is UNSET:
             return 0.0
-        return max(0.0, limit_s - self.waited_s)
+        return max(0.0, study.rounds.max_training_s - wait.waited_s)
 
-    def end(self, study: StudyName, round_: Round, member: NodeName) -> bool:
+    def end(self, study: Study, round_: Round, member: NodeName) -> bool:
         """End a round's extension at a member's request. Return False if it had been ended already."""
-        self._select_round(study, round_)
-        if self.ended_by is not None:
+        wait = self._wait(study, round_)
+        if wait.ended_by is not None:
             return False
-        self.ended_by = member
+        wait.ended_by = member
         return True
 
-    def to_announce(self, study: StudyName, round_: Round, sites: dict[NodeName, int | None]) -> Extension | UnsetType:
+    def to_announce(self, study: Study, round_: Round, sites: dict[NodeName, int | None]) -> Extension | UnsetType:
         """Return the leader's statement on a round that waits for these advancing sites."""
-        self._select_round(study, round_)
-        if not sites and self.ended_by is None:
+        wait = self._wait(study, round_)
+        if not sites and wait.ended_by is None:
             return UNSET
-        return Extension(sites=sites, waited_s=self.waited_s, ended_by=self.ended_by)
+        return Extension(sites=sites, waited_s=wait.waited_s, ended_by=wait.ended_by)

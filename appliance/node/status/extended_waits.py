@@ -17,18 +17,21 @@ def extended_wait_view(core: NodeCore, state: StudyState) -> ExtendedWaitView | 
     announcement = core.participant.round_announcement
     if announcement is None or announcement.study != study.name or not extension.sites:
         return None
-    if extension.waited_s < min(MIN_SHOWN_WAIT_S, study.rounds.deadline_s):
+
+    round_ = core.studies.next_round
+    waited_s = extension.waited_s(study, round_)
+    if waited_s < min(MIN_SHOWN_WAIT_S, study.rounds.deadline_s):
         return None
 
-    left_s = extension.left_s(study, announcement.round) + study.rounds.deadline_s
+    left_s = extension.left_s(study, round_) + study.rounds.deadline_s
     names = [site if percent is None else f"{site} ({percent} %)" for site, percent in extension.sites.items()]
     text = (
-        f"The round has waited {format_duration(extension.waited_s)} for {format_names(names)}, "
+        f"The round has waited {format_duration(waited_s)} for {format_names(names)}, "
         f"and waits at most {format_duration(left_s)} more."
     )
     return ExtendedWaitView(
         sites=extension.sites,
-        waited_s=extension.waited_s,
+        waited_s=waited_s,
         left_s=left_s,
         text=text,
         command=f"p2pfl-node study end-wait {study.name}",

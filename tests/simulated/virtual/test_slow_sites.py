@@ -160,6 +160,7 @@ async def test_member_outside_the_study_ends_the_wait(tmp_path):
         assert cluster.find_logs("node4 ended the wait")
 
 
+@pytest.mark.ci_cases("3.0")
 @pytest.mark.parametrize("epsilon", [None, 3.0])
 @on_virtual_time
 async def test_peers_see_only_a_coarse_fraction_and_none_with_epsilon(tmp_path, epsilon):
