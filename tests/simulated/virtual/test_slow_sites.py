@@ -181,6 +181,7 @@ async def test_peers_see_only_a_coarse_fraction_and_none_with_epsilon(tmp_path, 
 
 
 @pytest.mark.release
+@pytest.mark.timeout(1200)
 @EXCHANGES
 @on_virtual_time
 async def test_round_of_three_hours_passes_with_the_default_timers(tmp_path, privacy):

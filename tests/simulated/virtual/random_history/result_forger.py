@@ -89,4 +89,7 @@ class ResultForger:
         kind = "GlobalModel" if isinstance(result, GlobalModel) else "MaskedSum"
         fields = [name for name in result.__struct_fields__ if f"{kind}.{name}" not in unprotected]
         strings = [*self._cluster.configs, *studies, *sorted(adversary.node._core.stored)]
-        return change_field(result, self._random.choice(fields), self._random, strings)
+        try:
+            return change_field(result, self._random.choice(fields), self._random, strings)
+        except ValueError:  # the struct itself rejects the value
+            return None
