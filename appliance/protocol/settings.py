@@ -363,7 +363,8 @@ FLOWER_TASK = "flower"
 """The task name of a bundle with a Flower app."""
 IMAGE_TASK = "image-classification"
 """The name of the built-in task for a directory of images."""
-BUILT_IN_TRAINING_TASKS = ("ann", "cnn", "tabular", IMAGE_TASK)
+DIGITS_TASKS = ("ann", "cnn")
+BUILT_IN_TRAINING_TASKS = (*DIGITS_TASKS, "tabular", IMAGE_TASK)
 STATISTICS_TASK = "statistics"
 """The name of the built-in analysis. An installed training task may have the same name."""
 SourceName = Literal["digits", "mnist", "table", "images"]

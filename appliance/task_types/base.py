@@ -29,7 +29,6 @@ class TaskType:
         has_server_app: whether the site that starts the study also runs code on each global model.
         has_complete_model: whether a committed model has the whole state dict, so that an export need not add to it.
         supports_predict: whether ``model predict`` can read its inputs.
-        may_know_persons: whether the task's validation samples can name their persons.
         widens_interval: whether a regression's prediction interval is widened if it covers too few validation rows.
         local_model: what a site trains on its own data for personalization; None if it trains nothing.
     """
@@ -46,7 +45,6 @@ class TaskType:
     has_server_app: ClassVar[bool] = False
     has_complete_model: ClassVar[bool] = False
     supports_predict: ClassVar[bool] = False
-    may_know_persons: ClassVar[bool] = False
     widens_interval: ClassVar[bool] = False
     local_model: ClassVar[Literal["network", "trees"] | None] = "network"
 

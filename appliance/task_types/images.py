@@ -39,7 +39,6 @@ class Images(TaskType):
 
     noun = "image classification"
     source = "images"
-    may_know_persons = True
     needs_options = True
     supports_predict = True
 

@@ -25,7 +25,6 @@ class Plugin(TaskType):
 
     noun = "a plug-in"
     imports_code = True
-    may_know_persons = True
 
     def validate(self, study: Study) -> None:
         if study.task.name == STATISTICS_TASK and study.task.code is None:

@@ -46,7 +46,6 @@ class Tabular(TaskType):
     """The base class of the types that predict one column of a table from others."""
 
     source = "table"
-    may_know_persons = True
     needs_options = True
     has_complete_model = True
     supports_predict = True
