@@ -69,12 +69,12 @@ def dry_run_program(
         log = SimulatedLog(study, initial, model, [config.node])
         update = None
         before = None
-        round_s = 0.0
+        slow_warning = ""
         if study.trains_at(config.node) and not study.is_evaluation_only:
             train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
             began_at = system_clock()
             update = site.execute(train_order, model)
-            round_s = system_clock() - began_at
+            slow_warning = slow_round_warning(study.rounds, system_clock() - began_at, site.without_advance_s)
             before = local_counts(train_order, update.result).metrics()
 
         weights = model
@@ -101,8 +101,8 @@ def dry_run_program(
     if update is not None and has_same_parameters(model, update.weights):
         lines.append(format_warning(_UNCHANGED_WARNING))
 
-    if warning := slow_round_warning(study.rounds, round_s):
-        lines.append(format_warning(warning))
+    if slow_warning:
+        lines.append(format_warning(slow_warning))
 
     budget = study.privacy.epsilon
     if update is not None and budget is not None:

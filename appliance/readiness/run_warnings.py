@@ -26,8 +26,19 @@ def unaccounted_warning(reported: float, budget: float) -> str:
     )
 
 
-def slow_round_warning(rounds: Rounds, round_s: float) -> str:
-    """Return a warning if a site's round takes longer than the study waits; otherwise an empty string."""
+def slow_round_warning(rounds: Rounds, round_s: float, without_advance_s: float) -> str:
+    """Return a warning if a site's round takes longer than the study waits; otherwise an empty string.
+
+    ``without_advance_s`` is the longest time in the round for which the work did not advance.
+    """
+    if without_advance_s > rounds.deadline_s:
+        remedy = "report progress with work.progress"
+        if round_s > rounds.longest_wait_s:
+            remedy += " and set a higher rounds.max_training_s, which needs protocol 7"
+        return (
+            f"the program ran for {without_advance_s:.0f} s without an optimizer step or a progress report, but the "
+            f"deadline is {rounds.deadline_s:g} s, so this site may be left out. Raise rounds.deadline_s, or {remedy}."
+        )
     if round_s <= rounds.longest_wait_s:
         return ""
     return (

@@ -131,7 +131,8 @@ ABSENCES: dict[SiteAbsence | None, Problem] = {
     "late": Problem(
         kind="site-late",
         message=_MISSING,
-        remedy="Find out why {node} is slow, or increase rounds.max_training_s or deadline_s in the next study.",
+        remedy="Find out why {node} is slow, or raise rounds.deadline_s in the next study. rounds.max_training_s "
+        "helps only while the work advances: a script without optimizer steps must call work.progress.",
         command=STATUS_COMMAND,
     ),
     "restoring": SITE_MISSING._replace(

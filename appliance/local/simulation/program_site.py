@@ -25,6 +25,7 @@ from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
+from appliance.trainer.programs.bootstrap import start_up_marker
 from appliance.trainer.programs.echo import LineEcho
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
@@ -74,6 +75,8 @@ class ProgramSite:
         self._program: Program | None = None
         self.evaluation_failure = ""
         """Why the program has last submitted work without metrics; empty if it never has."""
+        self.without_advance_s = 0.0
+        """The longest time for which the latest work did not advance. As on a node, the start-up does not count."""
         # The kernel kills a program when the thread that started it ends.
         self._launcher_thread = ThreadPoolExecutor(max_workers=1)
 
@@ -165,8 +168,17 @@ class ProgramSite:
         if program is None:
             program = self._launcher_thread.submit(self._start_program).result()
 
+        self.without_advance_s = 0.0
+        advances = assignment.advances
+        advanced_at = system_clock()
         while not assignment.is_done:
             exit_status = program.wait(POLL_INTERVAL_S)
+            is_starting = not assignment.is_with_trainer or start_up_marker(program.scratch).exists()
+            if is_starting or assignment.advances != advances:
+                advances = assignment.advances
+                advanced_at = system_clock()
+            self.without_advance_s = max(self.without_advance_s, system_clock() - advanced_at)
+
             if exit_status is None or assignment.is_done:
                 continue
             if exit_status != 0 or is_newly_started:

@@ -32,7 +32,14 @@ def test_key_is_drafted_only_if_all_members_know_it(protocol, drafted):
     [(Rounds(), 500, False), (Rounds(), 900, True), (PATIENT, 900, False), (PATIENT, 50_000, True)],
 )
 def test_check_warns_of_a_round_that_outlasts_the_wait(rounds, round_s, warns):
-    assert bool(slow_round_warning(rounds, round_s)) == warns
+    assert bool(slow_round_warning(rounds, round_s, 1.0)) == warns
+
+
+@pytest.mark.parametrize(("rounds", "needs_key"), [(Rounds(), True), (PATIENT, False)])
+def test_check_asks_a_program_that_does_not_advance_for_progress_reports(rounds, needs_key):
+    warning = slow_round_warning(rounds, 900, 900)
+    assert "work.progress" in warning
+    assert ("max_training_s" in warning) == needs_key
 
 
 @pytest.mark.parametrize(("task", "advances"), [("tabular", True), ("script", False)])

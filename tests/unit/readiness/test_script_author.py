@@ -72,6 +72,14 @@ def test_check_warns_if_training_changes_only_statistics(config):
     assert (result.exit_code, "changed no weight" in result.stdout) == (0, True)
 
 
+@pytest.mark.parametrize(("report", "warns"), [("None", True), ("work.progress(step / 20)", False)])
+def test_check_warns_of_a_script_that_outlasts_the_deadline_without_advancing(config, report, warns):
+    study = draft(config, f"import time; {TRAIN}; [(time.sleep(0.15), {report}) for step in range(20)]")
+    study.write_text(study.read_text().replace("deadline_s = 600.0", "deadline_s = 2.0"))
+    result = invoke(config, "check", study)
+    assert (result.exit_code, "work.progress" in result.stdout) == (0, warns), result.output
+
+
 def test_check_shows_the_traceback_once_and_says_that_a_debugger_needs_a_terminal(config):
     result = invoke(config, "check", draft(config, "breakpoint()"))
     assert (result.exit_code, result.stderr.count("Traceback")) == (1, 1)
