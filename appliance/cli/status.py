@@ -274,7 +274,9 @@ def _render_details(state: Status, *, brief: bool) -> Table:
     for study in state.studies:
         if study.left_s is not None:
             time_left = format_time_left(study).capitalize()
-            activity += f" {time_left}."
+            ends_with_command = "p2pfl-node " in activity and not activity.endswith(".")
+            separator = "\n" if ends_with_command else " "
+            activity += f"{separator}{time_left}."
     grid.add_row("activity", Text(activity))
 
     if not brief:

@@ -322,7 +322,7 @@ def end_wait(file: Path, name: str) -> None:
     """Let a study's open round close at its deadline, although sites are still training.
 
     Any member may do this, because the round holds up all other studies. The slow sites lose this round's training.
-    The round still needs its quorum, and the next round waits for them again.
+    The next round waits for them again. If the quorum needs them, this is refused: pause the study instead.
     """
     NodeApi(load(file).state).end_wait(name)
     click.echo(f"the open round of {name} waits only until its deadline")

@@ -127,10 +127,10 @@ def _is_transient(error: OperatorError, api: NodeApi, find_missing: Callable[[St
 
 
 def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool) -> None:
-    """Run a request that blocks until this site's trainer has answered, and report if no trainer is running.
+    """Run a request that blocks until this site's trainer has answered, and report if it is missing or hangs.
 
     Args:
-        gives_up: raise OperatorError if no trainer runs for ``READY_TIMEOUT_S``. The node keeps the request.
+        gives_up: raise OperatorError if no trainer runs for ``READY_TIMEOUT_S``.
     """
     result: futures.Future[None] = futures.Future()
 
@@ -145,10 +145,16 @@ def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool)
     # A daemon thread, because an executor would make Ctrl-C wait for the request.
     thread = threading.Thread(target=run, daemon=True)
     deadline: float | None = None  # set while no trainer runs
+    logged_hang = ""
     with show_progress("waiting for the trainer") as progress:
         thread.start()
         while not futures.wait([result], timeout=TRAINER_POLL_INTERVAL_S).done:
-            _, missing = _poll(api, _missing_leader_or_trainer)
+            status, missing = _poll(api, _missing_leader_or_trainer)
+            hang = _find_hang(status)
+            if hang and hang != logged_hang:
+                logged_hang = hang
+                progress.log(hang)
+
             if missing != _TRAINER:
                 deadline = None
             elif deadline is None:
@@ -156,11 +162,20 @@ def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool)
                 progress.log(f"waiting for {_TRAINER}, which is not running; see p2pfl-node status")
             elif gives_up and time.monotonic() >= deadline:
                 raise OperatorError(
-                    f"gave up waiting for {_TRAINER}: start p2pfl-node trainer, or your training script; the study may "
-                    "then still start, so check p2pfl-node study list"
+                    f"gave up waiting for {_TRAINER}: start p2pfl-node trainer, or your training script, and try again"
                 )
 
     result.result()  # raises the request's error
+
+
+def _find_hang(status: Status | NodeGoneError) -> str:
+    """Return what the status says about a program that hangs at this site; empty if none does."""
+    if isinstance(status, NodeGoneError):
+        return ""
+    for problem in status.problems:
+        if problem.kind == "fault-hang" and problem.node == status.node:
+            return problem.what
+    return ""
 
 
 def await_automatic_approvals(api: NodeApi, name: StudyName) -> StudyView:
@@ -418,7 +433,8 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
 
     for study in status.studies:  # another study's round holds up this one too
         if wait := study.extended_wait:
-            yield ("extended", study.name), [f"{study.name}: {wait.text}", f"  To end the wait: {wait.command}"]
+            lines = [*_wrap_prose(f"{study.name}: {wait.text}"), *_wrap_prose(wait.advice, prefix="  ")]
+            yield ("extended", study.name, wait.advice), lines
 
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
         return  # the progress bar shows the missing approvals, and automatic approvals are about to arrive

@@ -111,10 +111,13 @@ class RoundExtension:
 
     def left_s(self, study: Study, round_: Round) -> float:
         """Return for how much longer a round's deadline may be postponed."""
-        wait = self._wait(study, round_)
-        if wait.ended_by is not None or study.rounds.max_training_s is UNSET:
+        if study.rounds.max_training_s is UNSET:
             return 0.0
-        return max(0.0, study.rounds.max_training_s - wait.waited_s)
+        return max(0.0, study.rounds.max_training_s - self.waited_s(study, round_))
+
+    def is_ended(self, study: Study, round_: Round) -> bool:
+        """Return whether a member has ended the wait for the sites that the round can do without."""
+        return self._wait(study, round_).ended_by is not None
 
     def end(self, study: Study, round_: Round, member: NodeName) -> bool:
         """End a round's extension at a member's request. Return False if it had been ended already."""

@@ -72,7 +72,7 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
 
     for study in status.studies:
         if wait := study.extended_wait:
-            sentences = f" {wait.text} To end the wait: {wait.command}"
+            sentences = f" {wait.text} {wait.advice}"
             underway += sentences
             if round_progress:
                 round_progress += sentences

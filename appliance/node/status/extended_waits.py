@@ -3,7 +3,7 @@
 from appliance.common.absence_reasons import format_names
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
-from appliance.node.status.formatting import format_duration
+from appliance.node.status.formatting import format_duration, pause_command
 from appliance.sdk.views.studies import ExtendedWaitView
 
 MIN_SHOWN_WAIT_S = 60.0
@@ -29,10 +29,24 @@ def extended_wait_view(core: NodeCore, state: StudyState) -> ExtendedWaitView | 
         f"The round has waited {format_duration(waited_s)} for {format_names(names)}, "
         f"and waits at most {format_duration(left_s)} more."
     )
+    command = f"p2pfl-node study end-wait {study.name}"
+    advice = f"To end the wait: {command}"
+    if core.needs_advancing_sites(announcement):
+        text += f" It can't close without {format_names(extension.sites)}."
+        command = pause_command([study.name])
+        advice = f"To let other studies train: {command}"
+        controlling_sites = state.controlling_sites(core.aggregator.membership.sites)
+        if core.node not in controlling_sites:
+            advice = (
+                f"This site can't end the wait. Ask one of {', '.join(sorted(controlling_sites))} to run: {command}"
+            )
+            command = ""
+
     return ExtendedWaitView(
         sites=extension.sites,
         waited_s=waited_s,
         left_s=left_s,
         text=text,
-        command=f"p2pfl-node study end-wait {study.name}",
+        advice=advice,
+        command=command,
     )

@@ -150,7 +150,8 @@ def _describe_delay(study: Study) -> str:
         bound = f"{rounds.longest_wait_s / _HOUR_S:.1f} hours"
     return (
         f"In each round, a slow or lying site can hold up all of the cluster's studies for {bound}. "
-        "Any member can end that wait with study end-wait."
+        "Any member can end that wait with study end-wait, unless the round needs that site. Then only the study's "
+        "sites can, with study pause."
     )
 
 

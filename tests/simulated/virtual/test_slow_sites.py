@@ -8,10 +8,11 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.messages import Extension
+from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Consensus, Privacy
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import start
+from tests.simulated.virtual.operators import start, submit_request
 from tests.simulated.virtual.site_faults import hang_training, slow_down_training
 from tests.simulated.virtual.table_studies import CONSENSUS, is_finished, prepare_sites, slow_ticks, states, study
 
@@ -158,6 +159,43 @@ async def test_member_outside_the_study_ends_the_wait(tmp_path):
         cluster["node4"].end_wait("patient")
         assert (await trained_model(cluster, DEADLINE_S + 5)).absent[SLOW] == "late"
         assert cluster.find_logs("node4 ended the wait")
+
+
+@on_virtual_time
+async def test_only_a_pause_ends_the_wait_for_a_site_that_the_quorum_needs(tmp_path):
+    async with sites(tmp_path) as cluster:
+        slow_down_training(cluster, SLOW, 1000)
+        await start(cluster, "node0", patient(replace(SUM, sites=("node0", "node1", SLOW))))
+        await cluster.run(15)
+        await start(cluster, "node2", study("other", last=1, privacy=replace(SUM, sites=("node0", "node1", "node2"))))
+
+        assert wait_at(cluster, "node0").command == "p2pfl-node study pause patient"
+        assert not wait_at(cluster, "node2").command
+        assert "node0, node1, node3" in wait_at(cluster, "node2").advice
+        for site in ("node0", "node2"):
+            with pytest.raises(OperatorError, match="study pause patient"):
+                cluster[site].end_wait("patient")
+
+        await submit_request(cluster, "node0", SetStudyState("patient", "pause"))
+        await cluster.until(lambda: is_finished(cluster, "other"), within_s=30)
+
+
+@on_virtual_time
+async def test_ended_wait_continues_if_the_quorum_comes_to_need_the_slow_site(tmp_path):
+    async with sites(tmp_path) as cluster:
+        slow_down_training(cluster, SLOW, 90)
+        await start(cluster, "node0", patient(grace_s=0.0))
+        await cluster.run(11)
+        leader = cluster[cluster.leader]
+        term = leader._core.term
+        leader.end_wait("patient")
+        cluster.kill(min(cluster.up.keys() - {cluster.leader, SLOW}))
+        await cluster.run(60)
+
+        assert wait_at(cluster, SLOW).sites.keys() == {SLOW}
+        assert not leader._core.aggregator.pacer.missed_deadlines
+        model = await trained_model(cluster, 40)
+        assert (model.updates, model.term) == (3, term)
 
 
 @pytest.mark.ci_cases("3.0")
