@@ -34,9 +34,10 @@ class StepHistory:
             left_s = (expected - steps) * step_s
         assignment.steps = StepProgress(done=steps, expected=expected or None, left_s=left_s)
 
+        fraction = 0.0
         if expected:
             fraction = round(steps / expected, 2)  # other sites may see it, and an exact one reveals the steps
-            assignment.estimate_fraction(min(fraction, _MAX_FRACTION))
+        assignment.estimate_fraction(min(fraction, _MAX_FRACTION))
 
     def has_passed_failure(self, assignment: Assignment) -> bool:
         """Return whether a retry has got further than the failed attempts. One that fails again has not recovered."""
@@ -50,7 +51,7 @@ class StepHistory:
     def on_completed(self, assignment: Assignment) -> None:
         study = assignment.order.study.digest
         self._failed_after.pop(study, None)
-        if assignment.order.kind == TRAINING_ROUND:
+        if assignment.order.kind == TRAINING_ROUND and assignment.steps is not None:
             self._round_steps[study] = _steps_done(assignment)
 
 

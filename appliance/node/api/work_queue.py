@@ -278,6 +278,7 @@ class WorkQueue:
         """Record that a program has advanced, which counts for the current work even if ``number`` is an earlier one.
 
         After a pause or a restart of the node, a script first finishes its epoch, and may then submit that result.
+        The steps of another round do not say how much of the current work is done.
         """
         self._record_contact(number)
         assignment = self.current
@@ -285,12 +286,21 @@ class WorkQueue:
             return
 
         assignment.advances += 1
-        if steps is None:
+        if steps is None or not self._is_same_training(number, assignment.order):
             return
         self._step_history.on_steps(assignment, steps, self._clock())
         if not assignment.has_recovered and self._step_history.has_passed_failure(assignment):
             assignment.has_recovered = True
             self._record_success(assignment)
+
+    def _is_same_training(self, number: int, order: WorkOrder) -> bool:
+        """Return whether the work with this number is ``order``, or the interrupted work that it repeats."""
+        if number == order.number:
+            return True
+        if self._previous is None or self._previous.order.number != number:
+            return False
+        earlier = self._previous.order
+        return (earlier.study.digest, earlier.kind, earlier.round) == (order.study.digest, order.kind, order.round)
 
     async def next_order(
         self, study: StudyName | None, timeout_s: float, caller: Caller = _UNKNOWN_CALLER

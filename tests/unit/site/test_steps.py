@@ -58,6 +58,8 @@ def test_previous_round_gives_the_fraction_and_the_time_left(node, loop, clock):
     step(9, second)
     work.progress(0.0)
     assert (second.steps.expected, second.steps.left_s, second.fraction_done) == (30, 40, 0.33)
+    step(21, second)
+    assert (second.steps.expected, second.fraction_done) == (None, 0)
 
 
 def test_only_steps_a_rising_fraction_and_an_evaluation_advance_the_work(node, loop):
@@ -84,6 +86,17 @@ def test_steps_of_interrupted_work_advance_its_repetition(node, loop):
     until(lambda: node.queue.current is repeated, "the new work")
     step(1, repeated)
     assert repeated.advances
+
+
+def test_steps_of_a_late_round_are_no_progress_of_the_next(node, loop):
+    late = node.assign(order(node))
+    next(loop)
+    node.cancel(late, "stop")
+    following = node.assign(replace(late.order, round=late.order.round + 1))
+    until(lambda: node.queue.current is following, "the new work")
+    step(1)
+    until(lambda: following.advances, "the advance", within_s=5)
+    assert following.steps is None
 
 
 def test_failure_disappears_once_the_retry_gets_further(node, loop):
