@@ -20,8 +20,11 @@ IDLE_SHARE_OF_DEADLINE = 1 / 3
 """The rest of the deadline remains for the restart."""
 MIN_CPU_SHARE = 0.02
 """Of one core. Heartbeats, and a process that polls for a deadlocked worker, use less."""
+MIN_READ_BYTES_PER_S = 20_000
+"""For reads in background threads that reach no storage. A thread that monitors /proc, and torchrun, read less."""
 MAX_START_UP_S = 1800.0
 """For this long, a program that computes or reads advances the work, although it is still starting."""
+WAITING_ADVICE = "If it waits for a socket or a batch job, set trainer.restart_hung = false"
 _MIN_SAMPLE_INTERVAL_S = 0.5
 _SAMPLES_PER_LIMIT = 20
 
@@ -33,12 +36,14 @@ class HangWatch:
 
     Attributes:
         restarted_work: the work for which the program was last restarted.
+        hangs_again: whether the program has hung although it was restarted for the same work.
     """
 
     def __init__(
         self, program: Program, log_path: Path, before_start: SiteInfo, restarted_work: int | None, now: float
     ) -> None:
         self.restarted_work = restarted_work
+        self.hangs_again = False
         self._program = program
         self._log_path = log_path
         self._claims_before_start = before_start.claims
@@ -75,15 +80,22 @@ class HangWatch:
             self._withdraw_report(site)
             return False
 
-        if self._idle_s < self._limit_s or self._reported_work == info.work:
+        if self._idle_s < self._limit_s:
+            return False
+        # Otherwise, the polling of a program that is left running would add up to work.
+        self._idle_s = 0.0
+        self._usage = self._program.usage()
+        if self._reported_work == info.work:
             return False
         return self._on_hang(site, info.work)
 
     def _has_used_resources(self) -> bool:
-        """Return whether the program has computed, read or written since the last call that returned True."""
+        """Return whether the program has computed, read or written since it became idle."""
         usage = self._program.usage()
         cpu_s = abs(usage.cpu_s - self._usage.cpu_s)  # it falls if a process ends unreaped
-        if cpu_s < MIN_CPU_SHARE * self._limit_s and usage.io_bytes == self._usage.io_bytes:
+        read_bytes = abs(usage.all_read_bytes - self._usage.all_read_bytes)
+        only_polls = cpu_s < MIN_CPU_SHARE * self._limit_s and read_bytes < MIN_READ_BYTES_PER_S * self._limit_s
+        if only_polls and usage.io_bytes == self._usage.io_bytes:
             return False
         self._usage = usage
         return True
@@ -96,7 +108,7 @@ class HangWatch:
     def _on_hang(self, site: Site, work: int) -> bool:
         self._program.dump_stacks()
         name = self._program.study.name
-        finding = f"neither computed nor read for {self._limit_s:.0f} s"
+        finding = f"neither computed nor read a file for {self._limit_s:.0f} s"
         stacks = f"the stacks of its threads are in {self._log_path}"
 
         restarts = self._program.may_restart and self.restarted_work != work
@@ -104,14 +116,16 @@ class HangWatch:
             self.restarted_work = work
             text = f"the program of {name} hung, and was restarted: it {finding}; {stacks}"
             _send(site, work, "steps", StepsReport(steps=0))
-            notice = f"it hung, and was restarted; {stacks}"  # unlike the report, it outlasts the work
+            # Unlike the report, the notice outlasts the work.
+            notice = f"it hung, and was restarted. {WAITING_ADVICE}; {stacks}"
             _send(site, work, "notices", NoticesReport({"hung": notice}))
         else:
             self._reported_work = work
+            self.hangs_again = self._program.may_restart
             reason = "it was already restarted for this work"
             if not self._program.may_restart:
                 reason = "trainer.restart_hung is false"
-            text = f"the program of {name} hangs or waits: it has {finding}. It is left running, as {reason}; {stacks}"
+            text = f"the program of {name} hangs or waits: it has {finding}. It is not restarted, as {reason}; {stacks}"
 
         log.warning("%s", text)
         _send(site, work, "hang", HangReport(text))

@@ -33,6 +33,7 @@ from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.hangs import HangWatch
 from appliance.trainer.programs.output_log import LOG_FILE
+from appliance.trainer.programs.preparation_watch import PreparationWatch
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
 from appliance.trainer.programs.script_end import finish_script, report_script
@@ -196,8 +197,7 @@ class ProgramRunner:
         study = order.study
         is_script = _is_script(study)
         unneeded_since = math.inf
-        limit_s = study.rounds.preparation_limit_s
-        deadline = system_clock() + limit_s
+        preparation = PreparationWatch(study.rounds, system_clock())
         while True:
             status = program.wait(POLL_INTERVAL_S)
             if status is not None:
@@ -210,8 +210,13 @@ class ProgramRunner:
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
                 awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
-                if awaits_initial_model and system_clock() > deadline:
-                    raise OperatorError(f"the program has no initial model after {limit_s:g} s")
+                if awaits_initial_model:
+                    try:
+                        preparation.check(info.advances, system_clock(), hangs_again=hangs.hangs_again)
+                    except OperatorError as error:
+                        program.kill()
+                        log_path = workspace_path(self.directory, study) / LOG_FILE
+                        raise OperatorError(f"{error}; its output is in {log_path}") from None
 
                 state = fetch_study_state(site, self.approvals, study)
                 is_open = state is LocalStudyState.ACTIVE

@@ -1,17 +1,21 @@
 """When the trainer takes a program for hung."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Rounds
 from appliance.protocol.study import Study
 from appliance.site.work_orders import SiteInfo
 from appliance.trainer.programs.bootstrap import start_up_marker, wait_marker
 from appliance.trainer.programs.hangs import MAX_START_UP_S, HangWatch
-from appliance.trainer.programs.process_usage import Usage
+from appliance.trainer.programs.preparation_watch import PreparationWatch
+from appliance.trainer.programs.process_usage import Usage, measure_usage
 
 
 class Run:
@@ -37,12 +41,19 @@ class Run:
 
 @pytest.mark.parametrize(("deadline_s", "expected_s"), [(1, 3), (12, 4), (600, 200), (86400, 300)])
 def test_program_that_only_polls_is_restarted(tmp_path, deadline_s, expected_s):
-    run = Run(tmp_path, lambda now: Usage(cpu_s=now * 0.01), deadline_s=deadline_s)
+    run = Run(tmp_path, lambda now: Usage(cpu_s=now * 0.01, all_read_bytes=now * 1000), deadline_s=deadline_s)
     assert run.restarts_at(400) == expected_s
     run.program.dump_stacks.assert_called_once()
 
 
-@pytest.mark.parametrize("usage", [lambda now: Usage(cpu_s=now * 0.05), lambda now: Usage(io_bytes=now // 100)])
+@pytest.mark.parametrize(
+    "usage",
+    [
+        lambda now: Usage(cpu_s=now * 0.05),
+        lambda now: Usage(io_bytes=now // 100),
+        lambda now: Usage(all_read_bytes=now * 50_000),
+    ],
+)
 def test_program_that_computes_or_reads_slowly_is_left_alone_but_does_not_advance(tmp_path, usage):
     run = Run(tmp_path, usage)
     assert run.restarts_at(450) is None
@@ -75,3 +86,45 @@ def test_start_up_advances_the_work_for_a_limited_time(tmp_path, is_client_app):
     for run.now in (10, MAX_START_UP_S - 10, MAX_START_UP_S + 10):
         run.watch.must_restart(run, SiteInfo(work=1, claims=int(is_client_app)), run.now)
     assert [at for at, _, _ in run.reports] == [10, MAX_START_UP_S - 10]
+
+
+@pytest.mark.parametrize(("options", "hangs_again"), [({"may_restart": False}, False), ({"restarted_work": 1}, True)])
+def test_polling_never_adds_up_to_work(tmp_path, options, hangs_again):
+    run = Run(tmp_path, lambda now: Usage(cpu_s=now * 0.01, all_read_bytes=now * 5000), deadline_s=12, **options)
+    run.restarts_at(60)
+    assert len(run.reports) == 1
+    assert run.watch.hangs_again == hangs_again
+
+
+MONITORED = """
+import sys, threading
+def monitor():
+    for _ in sys.stdin:
+        print(len(open("/proc/meminfo").read()), flush=True)
+threading.Thread(target=monitor).start()
+"""
+
+
+def test_background_thread_that_reads_proc_does_no_io():
+    command = [sys.executable, "-ISc", MONITORED]
+    usages = []
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        for _ in range(2):
+            process.stdin.write(b"\n")
+            process.stdout.readline()
+            usages.append(measure_usage([process.pid]))
+    before, after = usages
+    assert after.io_bytes == before.io_bytes
+    assert after.all_read_bytes > before.all_read_bytes
+
+
+@pytest.mark.parametrize(
+    ("advances_until_s", "hangs_again", "fails_at_s"),
+    [(0, False, 541), (1000, False, 1541), (9000, False, 3011), (0, True, 1)],
+)
+def test_preparation_lasts_only_while_it_advances(advances_until_s, hangs_again, fails_at_s):
+    watch = PreparationWatch(Rounds(deadline_s=10.0, max_training_s=3000.0), now=0)
+    for now in range(fails_at_s - 1):
+        watch.check(min(now, advances_until_s), now, hangs_again=False)
+    with pytest.raises(OperatorError):
+        watch.check(min(fails_at_s, advances_until_s), fails_at_s, hangs_again=hangs_again)
