@@ -273,6 +273,9 @@ class Backend:
         """Store and pin the initial model of a study that is about to start."""
         return await self._study_starter.receive_initial_model(chunks, size)
 
+    def cancel_preparation(self, study: Study) -> None:
+        self._study_starter.cancel_preparation(study)
+
     async def start_study(self, study: Study, initial: Digest | None, bundle: Digest | None = None) -> None:
         """Start a study in the cluster, with the digests of its uploads. Raises OperatorError."""
         self._require_membership()

@@ -33,7 +33,6 @@ from appliance.protocol.operator_requests import (
     StartStudy,
     UpdateMember,
 )
-from appliance.protocol.settings import MIN_PREPARATION_LIMIT_S
 from appliance.protocol.study import Study
 from appliance.sdk.decisions import format_variants
 from appliance.sdk.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
@@ -141,20 +140,14 @@ async def _start_study(backend: BackendSlot, request: web.Request) -> web.Respon
     async with _audited(request, f"starts the study {study.name} ({study.digest})"):
         start = asyncio.create_task(backend.node.start_study(study, initial, bundle))
         try:
-            await _wait_while_connected(request, start)
+            while not start.done():
+                if request.transport is None:  # the operator has given up, and a preparation blocks the site's training
+                    backend.node.cancel_preparation(study)
+                await asyncio.wait([start], timeout=_DISCONNECT_POLL_S)
+            start.result()
         finally:
             start.cancel()
     return web.Response(status=204)
-
-
-async def _wait_while_connected(request: web.Request, start: asyncio.Task[None]) -> None:
-    """Wait for a study's start. A long one blocks this site's training, so it ends once the operator has given up."""
-    await asyncio.wait([start], timeout=MIN_PREPARATION_LIMIT_S)
-    while not start.done():
-        if request.transport is None:
-            raise OperatorError("the command was interrupted before the study had its initial model")
-        await asyncio.wait([start], timeout=_DISCONNECT_POLL_S)
-    start.result()
 
 
 async def _propose_study(backend: BackendSlot, request: web.Request) -> web.Response:

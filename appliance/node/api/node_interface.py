@@ -58,6 +58,9 @@ class NodeBackend(Protocol):
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Durably store the initial model of a new study on this node. ``size``: its length, or 0 if unknown."""
 
+    def cancel_preparation(self, study: Study) -> None:
+        """Make ``start_study`` fail if it waits for this study's initial model. A start that has one continues."""
+
     async def start_study(self, study: Study, initial: Digest | None, bundle: Digest | None = None) -> None:
         """Start a study on the cluster. ``initial`` is the digest of its initial model, if the study names a file.
 

@@ -31,6 +31,7 @@ from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.summary import ResultSummary
 from appliance.study_setup.study_file import render_study
+from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, with_state
 from tests.unit.node.api.fake import STATUS, FakeNode, served
@@ -189,6 +190,14 @@ def test_request_that_no_trainer_answers_is_explained_and_given_up(monkeypatch, 
     finally:
         answered.set()
     assert "trainer" in capsys.readouterr().err
+
+
+def test_request_says_once_that_the_program_hangs(monkeypatch, capsys):
+    monkeypatch.setattr(study_wait, "TRAINER_POLL_INTERVAL_S", 0.0)
+    hung = replace(READY, problems=[ProblemView("fault-hang", "It hung.", "", node=READY.node)])
+    api = ScriptedApi(hung, GONE, hung, READY)
+    study_wait.run_on_trainer(api, lambda: until(lambda: len(api.statuses) == 1, "the polls"), gives_up=False)
+    assert capsys.readouterr().err.count("It hung.") == 1
 
 
 async def test_start_with_wait_reports_a_rejection_at_once(config, tmp_path):

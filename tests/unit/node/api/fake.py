@@ -150,6 +150,9 @@ class FakeNode:
         self.bytes[digest] = content
         return digest
 
+    def cancel_preparation(self, study: Study) -> None:
+        pass
+
     async def start_study(self, study: Study, initial: Digest | None, bundle=None) -> None:
         self._raise_if_refusing()
         self.started.append((study, initial))

@@ -227,19 +227,16 @@ async def test_chunked_request_is_accepted_and_oversized_request_gives_413(
     assert len(node.requests) == 1
 
 
-async def test_long_start_ends_once_its_client_has_gone(api, node: FakeNode, monkeypatch) -> None:
-    monkeypatch.setattr("appliance.node.api.admin_routes.MIN_PREPARATION_LIMIT_S", 0.0)
+async def test_preparation_ends_once_its_client_has_gone(api, node: FakeNode, monkeypatch) -> None:
     monkeypatch.setattr("appliance.node.api.admin_routes._DISCONNECT_POLL_S", 0.005)
     began, ended = asyncio.Event(), asyncio.Event()
 
-    async def prepare_forever(*_) -> None:
+    async def prepare(*_) -> None:
         began.set()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            ended.set()
+        await ended.wait()
 
-    node.start_study = prepare_forever
+    node.start_study = prepare
+    node.cancel_preparation = lambda _: ended.set()
     request = asyncio.ensure_future(api.post("/v1/studies", data=b'{"name": "loans"}'))
     await asyncio.wait_for(began.wait(), 5)
     assert not ended.is_set()
