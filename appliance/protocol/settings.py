@@ -363,8 +363,8 @@ FLOWER_TASK = "flower"
 """The task name of a bundle with a Flower app."""
 IMAGE_TASK = "image-classification"
 """The name of the built-in task for a directory of images."""
-DIGITS_TASKS = ("ann", "cnn")
-BUILT_IN_TRAINING_TASKS = (*DIGITS_TASKS, "tabular", IMAGE_TASK)
+_DIGITS_TASKS = ("ann", "cnn")
+BUILT_IN_TRAINING_TASKS = (*_DIGITS_TASKS, "tabular", IMAGE_TASK)
 STATISTICS_TASK = "statistics"
 """The name of the built-in analysis. An installed training task may have the same name."""
 SourceName = Literal["digits", "mnist", "table", "images"]
@@ -438,6 +438,10 @@ class TaskSettings(Section, frozen=True):
     def is_served_by_program(self, fingerprint: str) -> bool:
         """Return whether the task is a script, or an initial model's fingerprint is not the built-in trainer's."""
         return self.name == SCRIPT_TASK or re.search(r" \([0-9a-f]{12}\)$", fingerprint) is None
+
+    def may_know_persons(self, fingerprint: str) -> bool:
+        """Return whether the built-in trainer runs the task, and its samples can name their persons."""
+        return self.name not in _DIGITS_TASKS and not self.is_served_by_program(fingerprint)
 
     def has_built_in_fingerprint(self, fingerprint: str) -> bool:
         """Return whether the task is built in, and an initial model's fingerprint has a built-in task's form."""

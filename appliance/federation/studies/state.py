@@ -32,7 +32,6 @@ from appliance.protocol.model_metadata import (
     RoundKind,
     WallTime,
 )
-from appliance.protocol.settings import DIGITS_TASKS
 from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_compression_error
@@ -319,10 +318,7 @@ class StudyState:
         """Whether a site with an ``id`` evaluates only some of each person's rows, as it does before protocol 7."""
         if not self.initial.classes or self.initial.is_multi_label or self.study.privacy.epsilon is not None:
             return False
-
-        task = self.study.task
-        may_know_persons = task.name not in DIGITS_TASKS and not task.is_served_by_program(self.initial.task)
-        return may_know_persons and not self.progress.data.evaluates_all_rows
+        return self.study.task.may_know_persons(self.initial.task) and not self.progress.data.evaluates_all_rows
 
     def record_data(self, site: NodeName, reported: DataState, round_: Round) -> None:
         """Record the state of a site's data in the open round. Changes no object that a copy of this state shares."""
