@@ -186,7 +186,7 @@ async def test_new_year_with_few_events_has_metrics_unless_the_cohort_is_narrowe
         same = await evaluate(cluster, "same", first, SHARED, data="year")
         assert evaluated_rows(same)["node2"] == 14
         assert "rows differ" in str(same.notes)
-        assert bool(same.shared_notes) == (protocol == 5)
+        assert ("rows differ" in str(same.shared_notes)) == (protocol == 5)
 
         narrower = options | {"where": {"debt": {"from": 0.1}}}
         narrowed = await evaluate(cluster, "narrowed", first, SHARED, data="year", options=narrower)

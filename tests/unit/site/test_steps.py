@@ -63,6 +63,7 @@ def test_previous_round_gives_the_fraction_and_the_time_left(node, loop, clock):
 
 
 def test_only_steps_a_rising_fraction_and_an_evaluation_advance_the_work(node, loop):
+    torch.compiler.reset()  # an earlier test of this process may have compiled a module
     assignment = node.assign(order(node))
     work = next(loop)
     work.progress(0.5)
