@@ -17,8 +17,8 @@ from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
 from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
-from appliance.site.steps import StepReporter
 from appliance.site.work import Result, Work, may_tie, send_result
+from appliance.system.steps import StepReporter
 
 HEARTBEAT_S = 5.0
 """The interval at which the node hears from a program that is busy."""

@@ -21,8 +21,8 @@ from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.schedules import Schedule
 from appliance.site.pytorch.script_module import LocalTensors, ScriptModule
 from appliance.site.script_metadata import ScriptMetadata, digest_value
-from appliance.site.steps import counting_forward_passes
 from appliance.site.work import Work
+from appliance.system.steps import counting_forward_passes
 
 PROGRESS_INTERVAL_S = 0.25
 """A loop over steps reports to the node at most this often."""

@@ -4,20 +4,36 @@ It seeds nothing: with a seed that other sites know, they could subtract an app'
 """
 
 import contextlib
+import http.client
+import os
 import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from appliance.site.client import Site
-from appliance.site.steps import StepReporter, counting_forward_passes
+from appliance.common.errors import NodeGoneError
+from appliance.system.steps import StepReporter, counting_forward_passes
+from appliance.system.unix_sockets import UnixConnection
 from appliance.trainer.flower.app import App, arrays_in, decode, encode, with_dtypes, with_zeroed_integers
 from appliance.trainer.flower.exchange_files import read_arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import Message, Plan, read_plan
 from appliance.trainer.programs.bootstrap import read_setup, start_up_marker
 
 _REPORT_INTERVAL_S = 1.0
+_REPORT_TIMEOUT_S = 10.0
+
+
+class _Node:
+    """Stands in for ``Site``, whose dependencies the app's interpreter may lack."""
+
+    def ask(self, method: str, path: str, body: bytes) -> bytes:
+        with contextlib.closing(UnixConnection(Path(os.environ["P2PFL_SITE"]), _REPORT_TIMEOUT_S)) as connection:
+            try:
+                connection.request(method, path, body)
+                return connection.getresponse().read()
+            except (OSError, http.client.HTTPException) as error:
+                raise NodeGoneError(str(error)) from None
 
 
 def _content_with_model(message: Message, plan: Plan, model_path: Path) -> Any:
@@ -35,10 +51,10 @@ def _reporting_steps(work_number: int) -> Iterator[None]:
     done = threading.Event()
 
     def report_until_done() -> None:
-        with Site() as site:
-            while not done.wait(_REPORT_INTERVAL_S):
-                reporter.report(site)
-            reporter.report(site)
+        node = _Node()
+        while not done.wait(_REPORT_INTERVAL_S):
+            reporter.report(node)
+        reporter.report(node)
 
     thread = threading.Thread(target=report_until_done, name="p2pfl-steps", daemon=True)
     thread.start()

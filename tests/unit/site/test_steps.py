@@ -5,8 +5,9 @@ import contextlib
 import pytest
 from msgspec.structs import replace
 
-from appliance.site import Site, steps, work_loop
+from appliance.site import Site, work_loop
 from appliance.site.connection import Connection
+from appliance.system import steps
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
 from tests.unit.site.test_work_loop import Clock, order, weights

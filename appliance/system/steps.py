@@ -1,13 +1,20 @@
-"""Counts a program's optimizer steps through PyTorch's global hooks, and tells the node. It never imports PyTorch."""
+"""Counts a program's optimizer steps through PyTorch's global hooks, and tells the node.
+
+It needs only the standard library, because a Flower app's interpreter may lack this package's dependencies.
+"""
 
 import contextlib
 import json
 import sys
 import threading
 from collections.abc import Iterator
+from typing import Protocol
 
 from appliance.common.errors import OperatorError
-from appliance.site.connection import Requester
+
+
+class Requester(Protocol):
+    def ask(self, method: str, path: str, body: bytes, /) -> bytes: ...
 
 
 class _Counters:
