@@ -60,7 +60,7 @@ class EpochSchedule:
             )
             if own.start > 1:
                 text += (
-                    f". It begins with epoch {own.start}; if an old checkpoint causes that, remove it, and start anew"
+                    f". It begins with epoch {own.start}; if an old checkpoint causes that, remove it, and start again"
                 )
             notices.add("epochs", text)
 
