@@ -386,6 +386,8 @@ class TaskSettings(Section, frozen=True):
         options: task-specific settings.
         kind: ``analysis`` if the task computes statistics from sums, rather than training a model.
         bundle: the digest of the code that the study carries (``appliance.protocol.bundle``), instead of ``code``.
+        requirements: the packages that the code needs, each with the author's version, a range, or "" for any. Unlike
+            with ``packages``, a site that has another version still takes part.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=200)] = "ann"
@@ -396,6 +398,7 @@ class TaskSettings(Section, frozen=True):
     options: dict[str, Any] = {}
     kind: Literal["analysis"] | UnsetType = UNSET
     bundle: Digest | UnsetType = UNSET
+    requirements: dict[str, str] | UnsetType = UNSET
 
     @property
     def is_built_in(self) -> bool:

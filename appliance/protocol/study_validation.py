@@ -13,6 +13,7 @@ from msgspec import UNSET
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
+from appliance.protocol.requirements import find_requirements_error
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, SCRIPT_TASK, Delivery, Rounds, Section, Training
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
@@ -166,6 +167,8 @@ def _task_errors(study: Study, protocol: int) -> Iterator[str]:
         yield from _lda_errors(study)
     if study.task.bundle:
         yield from _bundle_errors(study)
+    if error := find_requirements_error(study.task):
+        yield error
 
 
 def _site_errors(study: Study) -> Iterator[str]:

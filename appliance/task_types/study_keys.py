@@ -132,6 +132,7 @@ STUDY_KEYS: KeyRules = {
     "task.data": ALWAYS_APPLIES,
     "task.code": ALWAYS_APPLIES,
     "task.packages": ALWAYS_APPLIES,
+    "task.requirements": ALWAYS_APPLIES,
     "task.files": ALWAYS_APPLIES,
     "task.options": ALWAYS_APPLIES,
     "task.kind": ALWAYS_APPLIES,
