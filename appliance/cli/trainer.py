@@ -21,6 +21,7 @@ from appliance.consent.privacy_limit import config_for_study
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.hidden_paths import explain_hidden_paths
 from appliance.system.imports import import_and_freeze
@@ -131,7 +132,7 @@ def create_setup(file: Path, config: Config, settings: DataSettings, directory: 
         socket=config.state / SOCKET,
         directory=directory,
         personalization=config.trainer.personalization,
-        code_dir=config.studies.code,
+        find_code=functools.partial(site_code_directory, config),
         program_settings=functools.partial(_program_settings, file, config, settings),
         read_datasets=settings.read,
         replace_process=replace_process,

@@ -20,6 +20,7 @@ from appliance.readiness.analysis import dry_run_analysis
 from appliance.readiness.participation import ExclusionError
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.tables.errors import SmallCohortError, UnlistedValueError
 from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import find_data
@@ -92,7 +93,7 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
     if conflict := find_budget_conflict(study, config.data):
         obstacles.append(Obstacle(PrivacyError(conflict), "privacy-budget"))
 
-    for error in find_requirement_errors(study.task, config.studies.code):
+    for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
         obstacles.append(Obstacle(error, "missing-software"))
     if request.bundle is None:
         return Assessment(obstacles)
@@ -131,7 +132,7 @@ def _run(request: ReadinessRequest, depth: Depth) -> DryRun:
 
         return dry_run_program(config, study, request.bundle, request.base, is_command=depth is Depth.REPORT)
 
-    with code_folder(request.bundle, study.task, config.studies.code) as folder:
+    with code_folder(request.bundle, study.task, site_code_directory(config, study.task)) as folder:
         studies = replace(config.studies, code=folder)
         request = replace(request, config=replace(config, studies=studies))
         if not study.kind.has_model:

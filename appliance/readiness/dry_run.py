@@ -33,7 +33,7 @@ class DryRunJob(Job[DryRun], frozen=True):
 
     Attributes:
         repin_hint: the remedy if the code differs from the code that the study pins.
-        files_dir: the directory with a bundle's pinned files, if the site has no ``studies.code``.
+        files_dir: the directory with a bundle's pinned files, if the site does not have them.
     """
 
     result_type: ClassVar[Any] = DryRun

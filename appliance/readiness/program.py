@@ -33,6 +33,7 @@ from appliance.readiness.participation import find_exclusion
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
 from appliance.study_setup.base_model import BaseModel
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.log_levels import errors_only
 from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.task_types.registry import task_type
@@ -55,7 +56,9 @@ def dry_run_program(
     machine = config.trainer
     if python := machine.python or trainer_python(config):
         machine = replace(machine, python=Path(python))
-    setup = SiteSetup(name=config.node, datasets=config.data, machine=machine, code_dir=config.studies.code)
+    setup = SiteSetup(
+        name=config.node, datasets=config.data, machine=machine, code_dir=site_code_directory(config, study.task)
+    )
     label = "" if is_command else f"{config.node}, dry run"
     uses_terminal = is_command and is_interactive()
 

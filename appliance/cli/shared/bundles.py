@@ -14,9 +14,11 @@ from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.study_setup.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
 from appliance.study_setup.pinned_files import find_files_directory
+from appliance.study_setup.prepared_weights import site_code_directory
 
 _CONFIG_TOKEN = re.compile(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""")
 """Matches KEY=VALUE, where a quoted value may have spaces, or else any other word."""
@@ -45,17 +47,34 @@ def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
 
 def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) -> Path | None:
     """Return the directory beside a study's file with its pinned files, unless one of these sites has its own."""
-    if any(config.studies.code is not None for config in configs):
+    if any(_has_own_files(config, study.task) for config in configs):
         return None
 
     directory = find_files_directory(study, study_file.parent)
     if directory is not None and configs:
         text = (
-            f"this run reads the pinned files from {directory}. A trainer finds them only in studies.code, which "
-            "node.toml does not set: set it, copy them there, and restart the node."
+            f"this run reads the pinned files from {directory}. The trainer does not, so install them after the "
+            f"approval, with p2pfl-node study prepare {study.name} --weights {directory}"
         )
         click.echo(format_warning(text), err=True)
     return directory
+
+
+def _has_own_files(config: Config, task: TaskSettings) -> bool:
+    """Return whether a site has any of a task's pinned files. The run verifies them."""
+    directory = site_code_directory(config, task)
+    if directory is None:
+        return False
+
+    for name in task.files:
+        try:
+            (directory / name).lstat()
+        except FileNotFoundError:
+            continue
+        except OSError:
+            pass  # the trainer may be able to read what this user can't
+        return True
+    return False
 
 
 def _find_python(_: click.Context, __: click.Parameter, value: str | None) -> Path | None:

@@ -16,6 +16,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.study_setup.tensor_file import load_bytes
 from appliance.tables.read_mode import read_mode
 from appliance.trainer.loading.bundle_folder import code_folder
@@ -95,10 +96,11 @@ class ExportJob(Job[Converted], frozen=True):
 
     def _load_task(self, cleanup: contextlib.ExitStack) -> "Task":
         settings = self.study.task
+        site_dir = site_code_directory(self.config, settings)
         if settings.is_built_in:
             from appliance.trainer.export.synthetic_task import create_synthetic_task  # noqa: PLC0415 - imports PyTorch
 
-            return create_synthetic_task(settings, self.model, self.config.studies.code)
+            return create_synthetic_task(settings, self.model, site_dir)
 
         from appliance.trainer.loading import task_loader  # noqa: PLC0415 - imports PyTorch (slow)
 
@@ -106,7 +108,7 @@ class ExportJob(Job[Converted], frozen=True):
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
 
         data = self.config.data[settings.data]
-        code_dir = cleanup.enter_context(code_folder(self.bundle, settings, self.config.studies.code))
+        code_dir = cleanup.enter_context(code_folder(self.bundle, settings, site_dir))
         cache = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="p2pfl-node.export."))
         mode = read_mode(self.study)
         return task_loader.load(settings, data, Path(cache), code_dir, mode)

@@ -19,6 +19,7 @@ from appliance.jobs.trainer_directory import can_read_trainer_dir, trainer_dir
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine, warning_line
 from appliance.task_types.registry import task_type
@@ -167,7 +168,7 @@ class PredictJob(Job[Predictions], frozen=True):
         if task_type(self.study.task).source == "images":
             from appliance.trainer.images.predict import predict_images
 
-            return partial(predict_images, self.study, code_dir=self.config.studies.code)
+            return partial(predict_images, self.study, code_dir=site_code_directory(self.config, self.study.task))
 
         from appliance.trainer.tabular.predict import predict
 

@@ -15,6 +15,7 @@ from appliance.local.simulation.site_code import verify_site_code
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
@@ -62,7 +63,7 @@ class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
         code_dir = self.sites.code_dir
         if code_dir is None and self.sites.configs:
             verify_site_code(task, self.sites.configs)
-            code_dir = self.sites.configs[0].studies.code
+            code_dir = site_code_directory(self.sites.configs[0], task)
 
         with (
             code_folder(self.bundle, task, code_dir) as code,

@@ -8,6 +8,7 @@ from appliance.config.config import Config
 from appliance.jobs.job import Inputs
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.study_setup.prepared_weights import site_code_directory
 
 
 class SimulatedSites(Struct, frozen=True, kw_only=True):
@@ -40,8 +41,9 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
             if config.node == self.installed or study.task.data not in config.data:
                 continue
             datasets.append(config.data[study.task.data])
-            paths += Inputs.of_task(study.task, self.code_dir or config.studies.code).paths
-            code_dir = code_dir or config.studies.code
+            site_dir = site_code_directory(config, study.task)
+            paths += Inputs.of_task(study.task, self.code_dir or site_dir).paths
+            code_dir = code_dir or site_dir
             pythons.append(config.data[study.task.data].python or config.trainer.python)
 
         task_inputs = Inputs.of_task(study.task, code_dir)

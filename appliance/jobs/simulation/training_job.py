@@ -25,6 +25,7 @@ from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import Aggregation, Machine, StrategyName
 from appliance.protocol.study import Study
 from appliance.study_setup.base_model import BaseModel
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.study_setup.start_rules import ClusterFacts
 from appliance.tables.errors import InvalidValueError
 from appliance.task_types.registry import task_type
@@ -160,7 +161,7 @@ def site_setups(study: Study, sites: SimulatedSites) -> Iterator[SiteSetup]:
             name=config.node,
             datasets=datasets,
             machine=replace(config.trainer, python=python_path),
-            code_dir=code_dir or config.studies.code,
+            code_dir=code_dir or site_code_directory(config, study.task),
             trainer_dir=trainer_dir(config),
             allows_any_metric=sites.allows_any_metric,
         )

@@ -8,6 +8,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.local.simulation.site import naming_site
 from appliance.protocol.settings import TaskSettings
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.trainer.loading.task_code import find_file_mismatches, verify_requirements
 
 
@@ -15,7 +16,7 @@ def verify_site_code(task: TaskSettings, configs: Sequence[Config]) -> None:
     """Raise OperatorError unless each ``studies.code`` has what the task pins. Call this before importing the task."""
     for config in configs:
         with naming_site(config.node):
-            _verify_directory(task, config.studies.code)
+            _verify_directory(task, site_code_directory(config, task))
 
 
 def _verify_directory(task: TaskSettings, code_dir: Path | None) -> None:

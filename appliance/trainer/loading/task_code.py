@@ -16,6 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, STATISTICS_TASK, TaskSettings
 from appliance.study_setup.bundle_files import read_bundle
+from appliance.study_setup.prepared_weights import can_prepare_weights
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.pinned_source import pin_sources
 from appliance.trainer.programs.module_names import (
@@ -34,6 +35,7 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
     IMAGE_TASK: "appliance.trainer.images.task:ImageClassification",
 }
+_PREPARE_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
 _MAX_SHOWN_FILES = 3
 
 
@@ -184,15 +186,20 @@ def find_requirement_errors(task: TaskSettings, code_dir: Path | None) -> Iterat
 
 def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[str]:
     """Yield messages about the files of ``task.files`` that ``code_dir`` lacks, or has with another digest."""
+    is_preparable = can_prepare_weights(task)
     if code_dir is None:
-        if task.files:
+        needed = _format_files(list(task.files))
+        if is_preparable:
+            yield f"task.files: this site lacks {needed}; {_PREPARE_REMEDY}, or give simulate --code DIR"
+        elif task.files:
             yield (
-                f"task.files: the study needs {_format_files(list(task.files))}, but their directory is not set: "
+                f"task.files: the study needs {needed}, but their directory is not set: "
                 "give node.toml a studies.code that has them, or give simulate --code DIR"
             )
         return
 
     missing = []
+    has_other_file = False
     for name, digest in task.files.items():
         path = code_dir / name
         try:
@@ -206,8 +213,13 @@ def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[
             continue
         if actual != digest:
             yield f"task.files: the study needs {name} with {digest}, but {path} has {actual}"
+            has_other_file = True
 
-    if missing:
+    if missing and is_preparable:
+        yield f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; {_PREPARE_REMEDY}"
+    elif has_other_file and is_preparable:
+        yield _PREPARE_REMEDY
+    elif missing:
         yield (
             f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; get the files from the study's "
             "author, and copy them there under these names"

@@ -13,6 +13,7 @@ from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
+from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.task_types.flower_app import omits_partition_keys
 from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import find_data
@@ -36,7 +37,8 @@ class SiteSettings:
         """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study."""
         if conflict := find_budget_conflict(study, config.data):
             raise OperatorError(conflict)
-        return cls(data=find_data(study, config.data), machine=config.trainer, code_dir=config.studies.code)
+        code_dir = site_code_directory(config, study.task)
+        return cls(data=find_data(study, config.data), machine=config.trainer, code_dir=code_dir)
 
     def with_python(self, python: Path | str | None) -> "SiteSettings":
         """Return these settings with another interpreter, if one is given."""

@@ -111,7 +111,7 @@ def test_mismatch_names_studies_code_when_it_is_unset() -> None:
         "task.name: the module none is not on this machine: it is not installed, and studies.code is not set"
     ]
     [missing] = find_mismatches(TaskSettings(files={"weights": OTHER}), None)
-    assert "studies.code" in missing
+    assert "study prepare" in missing
 
 
 def test_code_with_wrong_digest_is_never_imported(code_dir: Path) -> None:
