@@ -108,7 +108,7 @@ setup-guests: setup-debian $(READY)
 setup-history:
 	@test "$$(git rev-parse --is-shallow-repository)" = false || git fetch --unshallow
 
-# PyTorch is installed first, so that no other package pulls in a different build of it.
+# PyTorch is installed first, so that no other package pulls in a different build of it. torchvision's must match.
 $(RUNTIME): pyproject.toml constraints.txt
 	@test "$$(uname)" = Linux || { echo "make: p2pfl-node needs Linux; use a Linux virtual machine or container" >&2; exit 1; }
 	@$(or $(PYTHON),false) -c '$(IS_SUPPORTED)' 2>/dev/null \
@@ -120,8 +120,9 @@ $(RUNTIME): pyproject.toml constraints.txt
 	@echo "For the CPU alone it is 0.2 GB:"
 	@echo "  PIP_EXTRA_INDEX_URL=$(CPU_INDEX) make $(MAKECMDGOALS)"
 	$(PYTHON) -m venv --clear $(VENV)
-	$(INSTALL) $(if $(filter cpu,$(TORCH)),--extra-index-url $(CPU_INDEX)) torch
+	$(INSTALL) $(if $(filter cpu,$(TORCH)),--extra-index-url $(CPU_INDEX)) torch torchvision
 	$(INSTALL) --editable .
+	$(BIN)/python -m appliance.trainer.vision_hook
 	@# The metadata of raftos pins libraries of 2016, about which pip would complain in every later installation.
 	$(INSTALL) --no-deps raftos==0.2.6
 	@rm -r $(VENV)/lib/python3*/site-packages/raftos-*.dist-info

@@ -1,6 +1,7 @@
 """Makes a torchvision for CUDA importable with a CPU-only PyTorch. Transformers, peft and Lightning import it, too.
 
-Every process of a program imports this module first, so it imports as little as it can.
+Every process of a program imports this module first, so it imports as little as it can. ``vision_hook`` copies it into
+environments, so it must not import ``appliance``.
 """
 
 import sys
@@ -46,4 +47,22 @@ class _RetryingLoader(SourceFileLoader):
 
             for name in _OPERATORS:
                 torch.library.define(name, _SCHEMA)
+            _replace_assertion("torchvision.extension", "_assert_has_ops")
             super().exec_module(module)
+            _replace_assertion("torchvision.io.image", "_assert_has_image_ops")
+
+
+def _replace_assertion(module_name: str, function_name: str) -> None:
+    """Replace a function that torchvision calls before a compiled operator. Its own advice is to build it again."""
+    module = sys.modules.get(module_name)
+    if hasattr(module, function_name):
+        setattr(module, function_name, _raise_missing_operators)
+
+
+def _raise_missing_operators() -> None:
+    # TorchScript compiles this function with its callers, and can't read a global text.
+    raise RuntimeError(
+        "torchvision's compiled operators are missing, because it was built for another PyTorch than this one. Install "
+        "torch and torchvision from the same index, such as PyTorch's own. On an installed node, do so in an "
+        "environment of the site: see 'Get the operators of torchvision' in docs/tutorials/installation.md"
+    )

@@ -62,18 +62,33 @@ def _write(part: str, python: str, lines: set[str]) -> None:
 def _lock_lines(python: str, requirements: Iterable[str]) -> set[str]:
     """Return the lock file lines for these requirements and their transitive dependencies."""
     needed = _resolve("--constraint", ROOT / "constraints.txt", *requirements)
-    names = [f"{item['name']}=={item['version']}" for item in needed]
-    platforms = [option for platform in PLATFORMS for option in ("--platform", platform)]
-    pytorch = [name for name in names if name.startswith("torch==")]
-    # Published wheels are immutable, so PyTorch's index is needed only when its version changes.
-    lock = HERE / f"trainer-{python}.lock"
-    kept = {line for line in lock.read_text().splitlines() if line.partition(" ")[0] in pytorch}
-    resolved = []
+    pins = [f"{item['name']}=={item['version']}" for item in needed]
+    pytorch = [pin for pin in pins if pin.startswith(("torch==", "torchvision=="))]
     # Resolve PyTorch separately: its index also hosts other packages, which must come from PyPI.
-    for wanted in filter(None, ([] if kept else pytorch, [name for name in names if name not in pytorch])):
-        with tempfile.TemporaryDirectory() as unused:
-            resolved += _resolve("--no-deps", "--python-version", python, "--target", unused, *platforms, *wanted)
-    return kept | {_lock_line(item) for item in resolved}
+    others = _resolve_wheels(python, [pin for pin in pins if pin not in pytorch])
+    return {_lock_line(item) for item in others} | {_pytorch_lock_line(python, pin) for pin in pytorch}
+
+
+def _pytorch_lock_line(python: str, pin: str) -> str:
+    """Return the line of a package whose CPU build is on PyTorch's own index."""
+    # Published wheels are immutable, so that index is needed only when the version changes.
+    for line in (HERE / f"trainer-{python}.lock").read_text().splitlines():
+        if line.partition(" ")[0] == pin:
+            return line
+
+    [cpu_build] = _resolve_wheels(python, [f"{pin}+cpu"])
+    if cpu_build["name"] == "torch":
+        return _lock_line(cpu_build)
+    # A build that can't reach that index takes PyPI's torchvision, without its compiled operators.
+    [fallback] = _resolve_wheels(python, [pin.replace("==", "===")])
+    return f"{_lock_line(cpu_build)} --hash=sha256:{fallback['sha256']}"
+
+
+def _resolve_wheels(python: str, pins: list[str]) -> list[dict[str, str]]:
+    """Resolve exactly these packages, for RHEL 8."""
+    platforms = [option for platform in PLATFORMS for option in ("--platform", platform)]
+    with tempfile.TemporaryDirectory() as unused:
+        return _resolve("--no-deps", "--python-version", python, "--target", unused, *platforms, *pins)
 
 
 def _lock_line(item: dict[str, str]) -> str:
@@ -83,7 +98,7 @@ def _lock_line(item: dict[str, str]) -> str:
 def _resolve(*arguments: str | Path) -> list[dict[str, str]]:
     """Return the name, version and SHA-256 of each package that pip would install, using the CPU build of PyTorch."""
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--dry-run", "--ignore-installed", "--report", "-"]
-    if any(re.match(r"torch\b", str(each)) for each in arguments):
+    if any(re.match(r"torch\b|torchvision==.*\+cpu", str(each)) for each in arguments):
         # With the default five retries, an unreachable index would cost several seconds per package.
         command += ["--extra-index-url", CPU_INDEX, "--retries", "1"]
     report = subprocess.run([*command, *map(str, arguments)], check=True, stdout=subprocess.PIPE)

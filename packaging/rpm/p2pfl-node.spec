@@ -122,6 +122,7 @@ rm -rf %{buildroot}%{site}/bin
 core="$(ls %{buildroot}%{site}) __pycache__"
 %if %{with_trainer}
 $pip wheels/trainer/*.whl
+%{python} -B -m appliance.trainer.vision_hook %{buildroot}%{site}
 %{python} packaging/rpm/sbom.py write wheels/trainer p2pfl-trainer %{version} \
     > %{buildroot}/usr/share/%{name}/trainer.cdx.json
 %endif
@@ -161,10 +162,9 @@ cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.appen
 import appliance.node.process, appliance.cli.main, appliance.trainer.datasets.prepare; \
 from appliance.cluster.consensus.raftos_shim import import_raftos; import_raftos()"
 %if %{with_trainer}
-cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
+cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import site; site.addsitedir('%{buildroot}%{site}'); \
 import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table; \
-import appliance.trainer.images.predict, appliance.trainer.vision as vision; vision.declare_operators(); \
-import torchvision, onnxscript, appliance.analysis.display.plots"
+import torchvision, appliance.trainer.images.predict, onnxscript, appliance.analysis.display.plots"
 %endif
 
 %if %{with_trainer}

@@ -27,9 +27,9 @@ PRUNED_PATHS = (
     "torch/include",
     "torch/share",
     "torch/testing/_internal/py312_intrinsics.py",  # a test that needs Python 3.12 syntax
-    # Built for CUDA, so they don't load with the CPU's PyTorch. The models and transforms are Python.
-    *("torchvision.libs", "torchvision/_C.so", "torchvision/image.so"),
 )
+TORCHVISION_EXTENSIONS = ("torchvision.libs", "torchvision/_C.so", "torchvision/image.so")
+"""PyPI's are built for CUDA, so they don't load with the CPU's PyTorch. The models and transforms are Python."""
 # Removed everywhere: sources, headers, Windows executables, build leftovers, and PyTorch's test libraries.
 PRUNED_PATTERNS = (
     *("*.a", "*.c", "*.cpp", "*.h", "*.pc", "*.pyi", "*.exe", ".lock"),
@@ -43,6 +43,9 @@ def prune(site: Path) -> None:
     """Remove tests, headers and build-only files."""
     for name in PRUNED_PATHS:
         _remove(site / name)
+    if not any(site.glob("torchvision-*+cpu.dist-info")):
+        for name in TORCHVISION_EXTENSIONS:
+            _remove(site / name)
     for program in (site / "torch/bin").glob("*"):
         if program.name != "torch_shm_manager":  # PyTorch requires this one at import time
             _remove(program)

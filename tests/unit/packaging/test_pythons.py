@@ -12,7 +12,7 @@ RPM = ROOT / "packaging/rpm"
 
 
 def _versions(lock: str) -> list[str]:
-    return re.findall(r"^(\S+==\S+) --hash=sha256:[0-9a-f]{64}$", (RPM / lock).read_text(), re.MULTILINE)
+    return re.findall(r"^(\S+==\S+)(?: --hash=sha256:[0-9a-f]{64})+$", (RPM / lock).read_text(), re.MULTILINE)
 
 
 @pytest.mark.parametrize("part", ["build", "core", "trainer"])

@@ -2,8 +2,12 @@
 
 import subprocess
 import sys
+import venv
+from pathlib import Path
 
 import pytest
+
+from appliance.trainer.vision_hook import install_hook
 
 pytestmark = pytest.mark.slow
 
@@ -42,5 +46,37 @@ print(hasattr(torch.ops.torchvision, "nms"))
 def test_operators_are_declared_only_if_import_fails_without_them(tmp_path, source, output):
     (tmp_path / "torchvision.py").write_text(f"import torch\n{source}")
     # Operators stay registered for the life of a process.
-    result = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
+    python, _ = _create_environment(tmp_path / "environment")
+    result = subprocess.run([python, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.stdout.splitlines() == output, result.stderr
+
+
+def _create_environment(directory):
+    """Return the Python and the packages' directory of an environment with our libraries, but not their .pth files."""
+    venv.create(directory, symlinks=True)
+    [packages] = directory.glob("lib/python*/site-packages")
+    libraries = [path for path in sys.path if path.endswith("site-packages")]
+    (packages / "libraries.pth").write_text("\n".join([str(Path(__file__).parents[3]), *libraries]))
+    return directory / "bin/python", packages
+
+
+PLAIN_PROGRAM = """
+import sys
+assert not {"appliance", "torch"} & set(sys.modules)
+import torch, torchvision
+boxes = torch.tensor([[0.0, 0.0, 1.0, 1.0]])
+png = lambda: torchvision.io.encode_png(torch.zeros(1, 2, 2, dtype=torch.uint8))
+for call in (lambda: torchvision.ops.nms(boxes, torch.ones(1), 0.5), png):
+    try:
+        call()
+    except RuntimeError as error:
+        assert not torchvision.extension._has_ops() and "docs/tutorials/installation.md" in str(error), error
+torch.jit.script(torchvision.ops.nms)
+"""
+
+
+def test_environment_with_the_hook_imports_torchvision_and_names_the_remedy_for_missing_operators(tmp_path):
+    python, packages = _create_environment(tmp_path)
+    install_hook(packages)
+    result = subprocess.run([python, "-c", PLAIN_PROGRAM], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
