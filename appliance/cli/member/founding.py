@@ -2,7 +2,7 @@
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import click
 import msgspec
@@ -16,7 +16,7 @@ from appliance.cli.shared.member_options import (
     fingerprint_option,
     reporting_file_errors,
 )
-from appliance.cli.shared.options import FILE, PROGRAM, DataSource, config_argument, config_option
+from appliance.cli.shared.options import FILE, PROGRAM, SiteData, config_argument, config_option
 from appliance.cluster.mesh.proxy_settings import load_proxy, read_proxy_credentials
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError
@@ -25,12 +25,13 @@ from appliance.common.wrapping import format_warning
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
 from appliance.config.config import load
 from appliance.config.template import Value
+from appliance.config.toml import parse_toml, read_config_text
 from appliance.node.membership.identities import verify_cluster_file
 from appliance.node.membership.member_addresses import find_address_error
 from appliance.node.membership.member_config import KeyPath
 from appliance.node.membership.member_identity import PUBLIC_MODE, find_own_name
 from appliance.protocol.members import MemberRecord, parse_address
-from appliance.protocol.settings import PROXY_FROM_ENVIRONMENT, ClusterName, Network
+from appliance.protocol.settings import PROXY_FROM_ENVIRONMENT, ClusterName, Data, Network, SourceName
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
 from appliance.site.client import INSTALLED_STATE_DIR
@@ -196,8 +197,8 @@ def export(file: Path, out: Path | None) -> None:
     "--data",
     metavar="[NAME=]SOURCE",
     multiple=True,
-    help="A dataset of this site: digits, mnist:PATH, table:FILE or images:DIR. "
-    "Studies know it as NAME, by default its kind.",
+    help="A dataset of this site: digits, mnist:PATH, table:FILE, images:DIR, or a plain DIR for scripts. "
+    "Studies know it as NAME, by default its kind, such as table or directory.",
 )
 @click.option(
     "--id",
@@ -260,7 +261,7 @@ def join(
         values["network", "proxy_credentials"] = str(proxy_credentials.absolute())
     if listen is not None:
         values["network", "listen"] = listen
-    values.update(_parse_data(data))
+    values.update(_parse_data(data, file))
     values.update(_parse_ids(ids, values))
 
     plan = Join(file, cluster, values)
@@ -327,22 +328,34 @@ def _check_proxy(proxy: str | None, credentials: Path | None) -> None:
         read_proxy_credentials(credentials, "--proxy-credentials")
 
 
-def _parse_data(options: tuple[str, ...]) -> dict[KeyPath, Value]:
-    """Return the keys of node.toml that the --data options set."""
+def _parse_data(options: tuple[str, ...], file: Path) -> dict[KeyPath, Value]:
+    """Return the keys of the node.toml ``file`` that the --data options set."""
     values: dict[KeyPath, Value] = {}
+    names = set()
     for option in options:
         given_name, text = _split_data_option(option)
-        source, path = DataSource().convert(text, param=None, ctx=None)
-        name = given_name or source
-        if ("data", name, "source") in values:
-            raise click.UsageError(f"two datasets are called {name}; name them: --data NAME={source}:PATH")
+        source, path = SiteData().convert(text, param=None, ctx=None)
+        dataset = Data(source=cast(SourceName, source), path=path)
+        name = given_name or dataset.default_name
+        if name in names:
+            raise click.UsageError(f"two datasets are called {name}; name them: --data NAME={text}")
+        names.add(name)
 
-        values["data", name, "source"] = source
+        # A plain directory has the default source, whose name would mislead. It only has to replace another one.
+        if not dataset.is_plain_directory or _has_dataset(file, name):
+            values["data", name, "source"] = source
         if path is not None:
             values["data", name, "path"] = str(path.absolute())
             if not os.path.exists(path):  # in a container, only the trainer has the data
                 click.echo(format_warning(f"{path} was not found here; the trainer will need it."), err=True)
     return values
+
+
+def _has_dataset(file: Path, name: str) -> bool:
+    if not file.exists():
+        return False
+    datasets = parse_toml(read_config_text(file), file).get("data")
+    return isinstance(datasets, dict) and name in datasets
 
 
 def _parse_ids(options: tuple[str, ...], given: dict[KeyPath, Value]) -> dict[KeyPath, Value]:
@@ -362,6 +375,7 @@ def _parse_ids(options: tuple[str, ...], given: dict[KeyPath, Value]) -> dict[Ke
 def _split_data_option(option: str) -> tuple[str, str]:
     """Split ``[NAME=]SOURCE`` into the name, which may be empty, and the source, whose path may contain "="."""
     before_path, _, _ = option.partition(":")
+    before_path, _, _ = before_path.partition("/")
     if "=" not in before_path:
         return "", option
     name, _, source = option.partition("=")

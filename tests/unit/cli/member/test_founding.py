@@ -108,6 +108,19 @@ def test_join_replaces_the_packaged_template_and_keeps_a_copy() -> None:
     assert Path("a/node.toml.former").read_text() == PACKAGED.read_text()
 
 
+def test_join_takes_plain_directories_also_in_place_of_a_table() -> None:
+    found("a", "b")
+    Path("scans/year=1").mkdir(parents=True)
+    run("a", f"member join {FILE} --data scans/year=1 --data notes=table:notes.csv")
+    run("a", f"member join {FILE} --data notes=scans")
+    data = load(Path("a/node.toml")).data
+    directories = {name: dataset.path for name, dataset in data.items() if dataset.is_plain_directory}
+    assert directories == {"directory": Path("scans/year=1").absolute(), "notes": Path("scans").absolute()}
+
+    rejected("a", f"member join {FILE} --data scans --data scans/year=1")
+    rejected("a", f"member join {FILE} --data tabel:notes.csv")
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_root_gives_the_keys_to_the_owner_of_the_pki_directory_but_not_the_ca() -> None:
     Path("a/pki").mkdir(parents=True)
