@@ -14,12 +14,14 @@ from appliance.cli.shared.options import config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
 from appliance.drafting.descriptions.data_job import DescribeJob
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.readiness.access_job import AccessJob
+from appliance.readiness.missing_paths import find_missing_paths
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.registry import task_type
@@ -80,8 +82,13 @@ def check(file: Path) -> None:
 
     For root on an installed node, this has the user, the mounts and the SELinux domain of the trainer service.
     For anyone else, it has the caller's own permissions. In a directory, it tries up to 1000 files.
+
+    It warns of an interpreter or a studies.code that does not exist.
     """
     config = load(file)
+    for warning in find_missing_paths(config):
+        click.echo(format_warning(warning))
+
     site = LocalSite(file=file, config=config)
     if problems := run_job(AccessJob(dict(config.data)), site):
         raise OperatorError("\n".join(problems))

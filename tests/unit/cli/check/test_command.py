@@ -12,6 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.config import load
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.node.membership.member_config import edit_document
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.readiness.start import StartCheck
@@ -168,3 +169,21 @@ def test_private_study_is_checked_against_the_sites_ledger(config):
     result = check(config, replace(STUDY, privacy=Privacy(trusted_sites=True, epsilon=1.0), rounds=Rounds(last=1)))
     assert result.exit_code == 1
     assert f"{ledger} is damaged" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["check", "data check"])
+def test_missing_interpreters_and_code_directory_are_warnings(config, tmp_path, command):
+    paths = {("studies", "code"): "code", ("trainer", "python"): "one", ("data", "table", "python"): "two"}
+    values = {key: str(tmp_path / name) for key, name in paths.items()}
+    values["studies", "first_optional"] = True
+    config.write_text(edit_document(config.read_text(), values, config))
+    config.with_name("study.toml").unlink(missing_ok=True)
+    keys = {"studies.code:", "trainer.python:", "data.table.python:"}
+
+    result = invoke(config, *command.split())
+    assert result.exit_code == 0, result.output
+    assert keys <= set(result.stdout.split())
+
+    for name in paths.values():
+        (tmp_path / name).touch()
+    assert not keys & set(invoke(config, *command.split()).stdout.split())
