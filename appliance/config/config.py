@@ -41,6 +41,9 @@ from appliance.protocol.settings import (
 )
 
 DEFAULT_PATH = Path("/etc/p2pfl-node/node.toml")
+INSTALLED_CODE_DIR = Path("/etc/p2pfl-node/tasks")
+"""The default of ``studies.code`` on an installed node."""
+_INSTALLED_STATE_DIR = Path("/var/lib/p2pfl-node")
 
 MAX_PORT = 65535
 MEMBER_PKI = Path("pki/member")
@@ -67,7 +70,7 @@ class Config(Section, frozen=True):
     node: NodeName
     cluster: Cluster
     identity: Identity
-    state: Path = Path("/var/lib/p2pfl-node")
+    state: Path = _INSTALLED_STATE_DIR
     consensus: Consensus = Consensus()
     studies: StudiesSettings = StudiesSettings()
     data: dict[DataName, Data] = msgspec.field(default_factory=dict)
@@ -146,9 +149,27 @@ def parse_config(text: str, path: Path, base_dir: Path) -> Config:
     config = convert_typed(content, Config, path)
     config = _resolve_paths(config, base_dir)
     config = _without_missing_first_study(config)
+    studies = msgspec.structs.replace(config.studies, code=find_code_directory(config))
+    config = msgspec.structs.replace(config, studies=studies)
 
     _validate(config, path)
     return config
+
+
+def find_code_directory(config: Config) -> Path | None:
+    """Return ``studies.code`` or its default, which a running trainer looks for again.
+
+    The default applies only once it has files. Without ``studies.code``, commands use the working directory, and that
+    must not change for a site that has never used the default.
+    """
+    if config.studies.code is not None or config.state != _INSTALLED_STATE_DIR:
+        return config.studies.code
+
+    try:
+        has_files = bool(os.listdir(INSTALLED_CODE_DIR))
+    except OSError:
+        return None
+    return INSTALLED_CODE_DIR if has_files else None
 
 
 def _without_missing_first_study(config: Config) -> Config:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import msgspec
 
 from appliance.common.ids import Digest, compute_digest
-from appliance.config.config import Config
+from appliance.config.config import INSTALLED_CODE_DIR, Config
 from appliance.protocol.settings import Data
 
 RELOADABLE_KEYS: dict[str, frozenset[str]] = {
@@ -51,7 +51,8 @@ def merge_reloadable(old: Config, new: Config) -> ReloadResult:
 
         reloaded = {}
         for key, before, after in _changed_keys(old_section, new_section):
-            if key in RELOADABLE_KEYS.get(name, ()):
+            has_found_default = before is None and after == INSTALLED_CODE_DIR  # the trainer finds it by itself
+            if key in RELOADABLE_KEYS.get(name, ()) or has_found_default:
                 reloaded[key] = after
                 applied.append(f"{name}.{key}: {_format_value(before)} -> {_format_value(after)}")
             else:

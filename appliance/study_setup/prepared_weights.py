@@ -14,7 +14,7 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.common.sizes import RESERVED_BYTES, format_size
-from appliance.config.config import Config
+from appliance.config.config import Config, find_code_directory
 from appliance.config.prepared import prepared_directory
 from appliance.protocol.bundle import validate_paths
 from appliance.protocol.settings import TaskSettings
@@ -43,7 +43,7 @@ def site_code_directory(config: Config, task: TaskSettings) -> Path | None:
         directory = weights_directory(task, prepared_directory(config))
         if os.path.isdir(directory):
             return directory.absolute()
-    return config.studies.code
+    return find_code_directory(config)
 
 
 def install_weights(task: TaskSettings, sources: Sequence[Path], prepared: Path) -> bool:
