@@ -60,6 +60,8 @@ Summary:        Daemon and command line interface of p2pfl-node
 License:        @LICENCE_CORE@
 Group:          System Environment/Daemons
 Requires:       /usr/bin/python%{python_version}
+# study prepare runs pip from the wheel of ensurepip.
+Requires:       python%{python_version}-pip-wheel
 Requires:       glibc >= 2.28
 Requires:       libstdc++
 Requires:       systemd
@@ -151,9 +153,9 @@ install -D -m 0644 packaging/firewalld/p2pfl-node.xml %{buildroot}/usr/lib/firew
 install -m 0644 packaging/monitoring/* %{buildroot}/usr/share/p2pfl-node
 install -D -m 0644 packaging/rpm/node.toml %{buildroot}/etc/p2pfl-node/node.toml
 install -D -m 0644 packaging/rpm/p2pfl-trainer.sysconfig %{buildroot}/etc/sysconfig/p2pfl-trainer
-install -d %{buildroot}/etc/p2pfl-node/approved %{buildroot}/etc/p2pfl-node/published
+install -d %{buildroot}/etc/p2pfl-node/approved %{buildroot}/etc/p2pfl-node/published %{buildroot}/etc/p2pfl-node/tasks
 install -d -m 0700 %{buildroot}/etc/p2pfl-node/pki
-install -d %{buildroot}/var/lib/p2pfl-node/site %{buildroot}/var/lib/p2pfl-trainer
+install -d %{buildroot}/var/lib/p2pfl-node/site %{buildroot}/var/lib/p2pfl-trainer %{buildroot}/var/lib/p2pfl-prepared
 install -D -m 0644 packaging/selinux/p2pfl_node.pp.bz2 %{buildroot}/usr/share/selinux/packages/p2pfl_node.pp.bz2
 
 %check
@@ -183,12 +185,15 @@ import torchvision, appliance.trainer.images.predict, onnxscript, appliance.anal
 systemd-sysusers --replace=/usr/lib/sysusers.d/p2pfl-node.conf - >/dev/null 2>&1 <<'EOF' || :
 u p2pfl-node - "p2pfl-node" /var/lib/p2pfl-node /sbin/nologin
 u p2pfl-trainer - "p2pfl-trainer" /var/lib/p2pfl-trainer /sbin/nologin
+u p2pfl-installer - "p2pfl-node study prepare" / /sbin/nologin
 g p2pfl-site -
 m p2pfl-trainer p2pfl-site
 EOF
 exit 0
 
 %post core
+# rpm itself would reset the owner and the mode of a directory that the site has created.
+[ -e /etc/p2pfl-node/tasks ] || mkdir -m 0755 /etc/p2pfl-node/tasks || :
 systemd-tmpfiles --create p2pfl-node.conf >/dev/null 2>&1 || :
 if [ $1 -eq 1 ]; then systemctl --no-reload preset p2pfl-node.service >/dev/null 2>&1 || :; fi
 systemctl daemon-reload >/dev/null 2>&1 || :
@@ -216,7 +221,8 @@ semodule -n -s targeted -i /usr/share/selinux/packages/p2pfl_node.pp.bz2 \
     || echo "p2pfl-node-selinux: the module could not be loaded; the service would run unconfined" >&2
 if selinuxenabled 2>/dev/null; then
     load_policy || :
-    restorecon -R /usr/bin/p2pfl-node /usr/libexec/p2pfl-trainer /etc/p2pfl-node /var/lib/p2pfl-node /var/lib/p2pfl-trainer || :
+    restorecon -R /usr/bin/p2pfl-node /usr/libexec/p2pfl-trainer /etc/p2pfl-node /var/lib/p2pfl-node /var/lib/p2pfl-trainer \
+        /var/lib/p2pfl-prepared || :
     semanage port -a -t p2pfl_node_port_t -p tcp 7000-7002 2>/dev/null || semanage port -m -t p2pfl_node_port_t -p tcp 7000-7002 || :
     semanage port -a -t p2pfl_node_port_t -p tcp 9464 2>/dev/null || semanage port -m -t p2pfl_node_port_t -p tcp 9464 || :
 fi
@@ -271,10 +277,12 @@ fi
 %config(noreplace) /etc/p2pfl-node/node.toml
 %dir /etc/p2pfl-node/approved
 %dir /etc/p2pfl-node/published
+%ghost %dir %verify(not mode user group) /etc/p2pfl-node/tasks
 %dir %attr(0700,p2pfl-node,p2pfl-node) /etc/p2pfl-node/pki
 %dir %attr(0711,p2pfl-node,p2pfl-node) /var/lib/p2pfl-node
 %dir %attr(2750,p2pfl-node,p2pfl-site) /var/lib/p2pfl-node/site
 %dir %attr(0700,p2pfl-trainer,p2pfl-trainer) /var/lib/p2pfl-trainer
+%dir /var/lib/p2pfl-prepared
 
 %files selinux
 /usr/share/selinux/packages/p2pfl_node.pp.bz2

@@ -24,6 +24,7 @@ License: MIT
 BuildArch: noarch
 Provides: python3.11 = 3.11.2, systemd = 239, firewalld-filesystem = 0.9.11, glibc = 2.28, libstdc++ = 8.5.0
 Provides: selinux-policy-base = 3.14.3, policycoreutils = 2.9, policycoreutils-python-utils = 2.9
+Provides: python3.11-pip-wheel, python3.12-pip-wheel
 Provides: bash, /bin/sh, /usr/bin/sh, /bin/bash, /usr/bin/bash, /usr/bin/python3.11, /usr/bin/python3.12
 %description
 Stub.

@@ -20,7 +20,7 @@ RPMS = "/var/cache/rpms"
 PACKAGES = (
     "systemd,systemd-sysv,udev,dbus,libpam-systemd,iproute2,procps,kmod,curl,sudo,openssh-server,python3,dnf,rpm,gnupg,"
     "linux-image-cloud-amd64,dracut,auditd,selinux-policy-default,policycoreutils,policycoreutils-python-utils,"
-    "selinux-utils,netbase,openssl"
+    "selinux-utils,netbase,openssl,python3-venv"
 )
 NETWORK_UNIT = f"""\
 [Service]

@@ -88,6 +88,7 @@ def test_dnf_installs_node_that_trains_and_runs_a_script_without_network_or_keys
     train_single_node(bare, "--task ann")
     for package in ("p2pfl-node-core", "p2pfl-trainer"):
         _check_sbom(bare, package)
+    bare.run("/usr/lib64/p2pfl-node/bin/python -I -c 'import torchvision'; test -d /etc/p2pfl-node/tasks")
     report(f"dnf install p2pfl-node: {', '.join(_packages(bare))}; it trains")
     _check_bundled_script(bare)
 

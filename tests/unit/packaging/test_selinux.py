@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from appliance.config.prepared import INSTALLED_PREPARED_DIR
 from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
 from appliance.system.selinux import DATA_TYPE
 
@@ -83,6 +84,12 @@ def test_no_comment_in_a_macro_has_a_quote():
     """For m4, an apostrophe ends the macro. The module still compiles, without the remaining rules."""
     for suffix in (".te", ".if"):
         assert not re.findall(r"^\t+#.*['`].*", MODULE.with_suffix(suffix).read_text(), re.MULTILINE)
+
+
+def test_trainer_may_run_prepared_files_but_not_change_them():
+    name = type_of(INSTALLED_PREPARED_DIR / "environments/key/library.so")
+    macros = re.findall(rf"^(\w+)\W+p2pfl_trainer_t\b.*\b{name}\b", read_rules(), re.MULTILINE)
+    assert set(macros) == {"list_dirs_pattern", "can_exec"}
 
 
 def test_keys_that_a_restore_moves_aside_keep_their_type():
