@@ -3,14 +3,26 @@
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from appliance.protocol.model_metadata import SampleCount
+from appliance.protocol.requirements import MAX_TEXT_LENGTH, PUBLIC_VERSION, recorded_requirements
 from appliance.protocol.study import Study
 
 ChangeCount = Annotated[int, Meta(ge=0, lt=2**31)]
 EvaluatedRows = Literal["", "unseen", "split"]
 ValueCounts = dict[str, list[float]]
 """The rows with each value, by column; see ``task_types.value_counts``."""
+MAX_REPORTED_PACKAGES = 30
+MAX_VERSION_LENGTH = 40
+VERSION_PATTERN = rf"^({PUBLIC_VERSION}|unknown|)\Z"
+PackageVersions = Annotated[
+    dict[
+        Annotated[str, Meta(max_length=MAX_TEXT_LENGTH)],
+        Annotated[str, Meta(max_length=MAX_VERSION_LENGTH, pattern=VERSION_PATTERN)],
+    ],
+    Meta(max_length=MAX_REPORTED_PACKAGES),
+]
 
 
 class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -30,6 +42,8 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         differs_from_initial: whether rows were added, edited or removed since the site trained the initial model.
         rows_per_person: a power of two that no person's rows in the shared metrics exceed. It is 0 unless the minimum
             counts of a binary classifier's result need it.
+        packages: the site's version of each package of ``task.requirements``, unless the study states exactly that
+            version. It is empty for a package that is not installed.
     """
 
     revision: ChangeCount = 0
@@ -41,6 +55,23 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     total_rows: SampleCount = 0
     differs_from_initial: bool = False
     rows_per_person: SampleCount = 0
+    packages: PackageVersions = {}
+
+    @property
+    def has_only_packages(self) -> bool:
+        """Whether the state names packages, and has nothing that depends on the site's rows."""
+        return bool(self.packages) and self == DataState(packages=self.packages)
+
+    def to_share(self, study: Study, recorded: "DataState") -> "DataState":
+        """Return the state that the log must have before the site's update is sent; it has ``recorded``."""
+        # A version stays recorded after an upgrade, because it has trained the model.
+        versions = recorded.packages | self.packages
+        names = _package_names(study)
+        known = [name for name in versions if name in names]
+        packages = {name: versions[name] for name in sorted(known[:MAX_REPORTED_PACKAGES])}
+        if study.privacy.epsilon is not None:  # a single row can change the rest, which would bypass the noise
+            return DataState(packages=packages)
+        return replace(self, packages=packages)
 
     def find_error(self, study: Study) -> str:
         """Return why a site must not report this state in a study; otherwise an empty string."""
@@ -48,11 +79,17 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
             return "rows is reported only in a study with rounds.rows"
         if self.total_rows and not study.shares_total_rows:
             return "total_rows is reported only in a study with rounds.rows and privacy.site_metrics"
+        if not _package_names(study).issuperset(self.packages):
+            return "packages names only those of task.requirements"
         return ""
 
     def has_validation_set_of(self, other: "DataState") -> bool:
         """Return whether the site validates on the same rows in both states."""
         return self.validation_changes == other.validation_changes and self.lacks_validation == other.lacks_validation
+
+
+def _package_names(study: Study) -> set[str]:
+    return {requirement.name for requirement in recorded_requirements(study.task)}
 
 
 class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

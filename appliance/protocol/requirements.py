@@ -49,11 +49,20 @@ class Requirement:
         return f"{self.name}[{','.join(self.extras)}]"
 
     @property
+    def is_exact(self) -> bool:
+        return re.fullmatch(f"=={PUBLIC_VERSION}", self.specifier) is not None
+
+    @property
     def version(self) -> str:
         """The version or the range, as a study file states it."""
-        if re.fullmatch(f"=={PUBLIC_VERSION}", self.specifier):
+        if self.is_exact:
             return self.specifier.removeprefix("==")
         return self.specifier
+
+    @property
+    def label(self) -> str:
+        """The package with its version, for a message."""
+        return f"{self.key} {self.version or '(any version)'}"
 
     @property
     def text(self) -> str:
@@ -129,3 +138,13 @@ def study_requirements(task: TaskSettings) -> list[Requirement]:
         extras = requirements.get(name, pin).extras
         requirements[name] = Requirement(name=name, extras=extras, specifier=pin.specifier, is_pin=True)
     return [requirements[name] for name in sorted(requirements)]
+
+
+def recorded_requirements(task: TaskSettings) -> list[Requirement]:
+    """Return the entries of ``task.requirements`` that no pin replaces; none if that table is invalid."""
+    if find_requirements_error(task):
+        return []
+
+    pinned = {normalize_name(name) for name in task.packages}
+    requirements = _parse_table(task.requirements or {}, is_pin=False)
+    return [requirement for name, requirement in requirements.items() if name not in pinned]

@@ -30,6 +30,7 @@ from appliance.trainer.process.dataset_watch import ChangedDuringReadError
 from appliance.trainer.programs.environment import task_environment
 from appliance.trainer.programs.links import find_missing_targets
 from appliance.trainer.programs.missing_packages import find_missing_packages
+from appliance.trainer.programs.package_versions import describe_differences
 from appliance.trainer.tabular.cohort_values import IdentifierError
 
 
@@ -46,11 +47,13 @@ class Assessment:
 
     Attributes:
         doubtful_packages: missing packages that only files import which the study may never run.
+        other_versions: a notice for each package whose version here is not the one that the study records.
         run: None if the data was not loaded, or the task has failed.
     """
 
     obstacles: list[Obstacle]
     doubtful_packages: list[str] = field(default_factory=list)
+    other_versions: list[str] = field(default_factory=list)
     run: DryRun | None = None
 
 
@@ -95,7 +98,8 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
 
     for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
         obstacles.append(Obstacle(error, "missing-software"))
-    if request.bundle is None:
+    is_recorded = bool(study.task.requirements) and not task_type(study.task).is_started_by_site
+    if request.bundle is None and not is_recorded:
         return Assessment(obstacles)
 
     python = ""  # a task is checked in its own interpreter
@@ -104,7 +108,8 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
     packages = find_missing_packages(python, study.task, request.bundle, config.data.get(study.task.data))
     for text in packages.errors:
         obstacles.append(Obstacle(OperatorError(f"this site lacks {text}"), "missing-software"))
-    return Assessment(obstacles, doubtful_packages=list(packages.warnings))
+    other_versions = describe_differences(study.task, packages.versions)
+    return Assessment(obstacles, doubtful_packages=list(packages.warnings), other_versions=other_versions)
 
 
 def _find_missing_data(study: Study, config: Config) -> Iterator[str]:

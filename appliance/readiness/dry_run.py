@@ -94,11 +94,13 @@ class DryRunJob(Job[DryRun], frozen=True):
                 print_traceback(error)
 
             reasons = [str(error) for error in errors]
+            reasons += assessment.other_versions  # they may be the cause
             if self.repin_hint and any(isinstance(error, CodeMismatchError) for error in errors):
                 reasons.append(self.repin_hint)
             raise OperatorError("; ".join(reasons))
 
         lines = [*report_environment(config, self.study), run.report]
+        lines += [format_warning(f"{text}.") for text in assessment.other_versions]
         if run.doubt:
             lines.append(format_warning(run.doubt))
         return replace(run, report="\n".join(lines))

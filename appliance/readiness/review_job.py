@@ -36,6 +36,8 @@ class Readiness(Struct, frozen=True):
     problems: list[str] = []
     doubtful_packages: list[str] = []
     """See ``Assessment``."""
+    other_versions: list[str] = []
+    """See ``Assessment``."""
     budget_shortage: str = ""
     """Why what is left of the privacy budget does not cover the study. It is irrelevant once that has finished."""
     repeated_persons: str = ""
@@ -98,6 +100,7 @@ class ReviewJob(Job[Readiness], frozen=True):
             columns=[line for line in columns if line not in problems],
             problems=problems,
             doubtful_packages=assessment.doubtful_packages,
+            other_versions=assessment.other_versions,
             budget_shortage=budget_shortage or run.budget_warning,
             repeated_persons=run.repeated_persons,
             usage=usage,

@@ -7,6 +7,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.common.sizes import format_size
 from appliance.protocol.capacity import global_model_bytes
+from appliance.protocol.requirements import is_range
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import (
     find_initial_error,
@@ -17,6 +18,7 @@ from appliance.protocol.study_validation import (
 from appliance.protocol.versioning import (
     PROTOCOL_VERSION,
     PULL_VERSION,
+    REQUIREMENTS_VERSION,
     SCHEMA_VERSION,
     required_features,
 )
@@ -63,6 +65,9 @@ def validate_start(study: Study, cluster: ClusterFacts) -> None:
         raise OperatorError(problem)
 
     features = {**required_features(study), **task_type(study.task).protocol_features()}
+    has_range = any(map(is_range, study.task.packages.values()))
+    if has_range and not task_type(study.task).is_started_by_site:  # such a script reads the table itself
+        features["a range in task.packages"] = REQUIREMENTS_VERSION
     for feature, needed in features.items():
         _require_protocol(feature, needed, cluster)
 

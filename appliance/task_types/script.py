@@ -36,6 +36,7 @@ class Script(Program):
         rules["privacy.epsilon"] += (_NEEDS_NOISE,)
         rules["privacy.delta"] += (_NEEDS_NOISE,)
         rules["task.packages"] += (_NEEDS_VERIFYING,)
+        rules["task.requirements"] += (_NEEDS_VERIFYING,)
         rules["task.files"] += (_NEEDS_VERIFYING,)
         return rules
 

@@ -43,6 +43,7 @@ EXEMPT = {
     "matters when a model gets worse": ("rounds.watch", "rounds.patience", "aggregation.most_drop"),
     "matters for incomplete or irregular tables": ("task.options.optional", "task.options.reader"),
     "changes only the predicted class; see test_threshold.py": ("task.options.threshold",),
+    "gives only notices; see test_package_versions.py": ("task.requirements",),
     "turns an error into a count": ("task.options.unlisted",),
     "matters when a site lacks the group column": ("task.options.split.fallback",),
     "matters when a site has few validation samples": ("privacy.min_validation_samples",),

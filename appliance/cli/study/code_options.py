@@ -44,6 +44,20 @@ _OPTIONS = (
         help="Also send the files of DIR that match this pattern. Repeat for several.",
     ),
     click.option(
+        "--package",
+        "packages",
+        metavar="REQUIREMENT",
+        multiple=True,
+        help="Also record this package, such as accelerate, peft==0.22.0 or 'monai[nibabel]>=1.4'. Repeat for several.",
+    ),
+    click.option(
+        "--requirements",
+        metavar="FILE",
+        type=FILE,
+        multiple=True,
+        help="Also record the packages of this requirements.txt. Repeat for several.",
+    ),
+    click.option(
         "--run-config", metavar="'KEY=VALUE ...'", multiple=True, help="Override values of the app's run config."
     ),
     click.option(
@@ -52,7 +66,9 @@ _OPTIONS = (
         multiple=True,
         help="Accept a difference from Flower's behavior. If the app needs this, the error message names the KEY.",
     ),
-    python_option("The interpreter that runs the app for the recording.  [default: the dataset's]"),
+    python_option(
+        "The interpreter whose packages' versions are recorded, and that runs a Flower app.  [default: the dataset's]"
+    ),
     digest_option,
 )
 
@@ -76,6 +92,8 @@ class CodeOptions:
     python: Path | None = None
     digest: str = ""
     weights: tuple[Path, ...] = ()
+    packages: tuple[str, ...] = ()
+    requirements: tuple[Path, ...] = ()
 
     @classmethod
     def parse(cls, values: Mapping[str, Any], *, has_code: bool) -> "CodeOptions":
@@ -95,12 +113,16 @@ class CodeOptions:
             python=values["python"],
             digest=values["digest"],
             weights=values["weights"],
+            packages=values["packages"],
+            requirements=values["requirements"],
         )
 
-        has_flower_option = any((code.run_config, code.accept, code.python, code.digest))
+        has_flower_option = any((code.run_config, code.accept, code.digest))
         if has_flower_option and code.flower is None:
-            raise click.UsageError("--run-config, --accept, --python and --digest need --flower")
+            raise click.UsageError("--run-config, --accept and --digest need --flower")
         sends_code = code.bundle is not None or code.flower is not None
+        if code.python and not sends_code and values["source"] is None:
+            raise click.UsageError("--python needs a script, --bundle, --from or --flower")
         if code.include and not sends_code:
             raise click.UsageError("--include needs a script, --bundle or --flower")
         if code.bundle and not has_code:

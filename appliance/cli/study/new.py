@@ -105,8 +105,14 @@ _SECTIONS = [
         "this site's studies.code gets a copy, and NAME.files has them for the other sites.",
     ),
     Section(
+        title="The packages of your code",
+        names=["--package", "--requirements", "--python"],
+        text="The study records the version of each package that its bundle imports, except PyTorch and the other "
+        "dependencies of p2pfl-node. If the dataset's interpreter lacks some, your active environment may be used.",
+    ),
+    Section(
         title="A Flower app",
-        names=["--flower", "--run-config", "--accept", "--python", "--digest"],
+        names=["--flower", "--run-config", "--accept", "--digest"],
         text="The command runs the app at this site, to record what its ServerApp sends.",
     ),
     Section(

@@ -11,6 +11,7 @@ from appliance.cli.shared.undeclared_id import undeclared_id_warning
 from appliance.cli.study import data_lookup
 from appliance.cli.study.description_lookup import fetch_descriptions, substitute_descriptions
 from appliance.cli.study.new_options import NewOptions
+from appliance.cli.study.new_packages import record_packages
 from appliance.common.ids import StudyName
 from appliance.common.wrapping import format_warning, wrap
 from appliance.drafting.described_sites import DescribedSites
@@ -77,6 +78,7 @@ class Drafter:
         draft = options.code.attach_bundle(draft, self.out, options.source, self.site)
         if self.images is None:  # a classifier's draft has pinned its own weights
             draft = options.code.attach_weights(draft, self.out, self._code_dir)
+        draft = record_packages(draft, self.out, options.code, self.site, self._protocol)
         draft = choose_arguments(draft, options.arguments, self.out, self._protocol)
         draft = choose_watch(draft, options.watch, self.out)
         draft = choose_rounds(draft, options.rounds, self.out)

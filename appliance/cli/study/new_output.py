@@ -283,6 +283,11 @@ def _write(path: Path, text: str) -> None:
         raise OperatorError(f"{path}: can't be written ({error.strerror})") from None
 
 
+def _is_analyst(site: LocalSite) -> bool:
+    """Return whether the user lacks root on an installed node, and so can neither act as its trainer nor approve."""
+    return site.config is not None and site.is_installed and not site.drops_root
+
+
 def _can_approve(study: Study, site: LocalSite) -> bool:
     """Return whether the user can give the approval that ``study start`` includes."""
     if site.config is None or is_automatic(study, site.config.studies):
@@ -311,13 +316,14 @@ def _next_commands(study: Study, out: Path, site: LocalSite) -> Iterator[str]:
     config = site.config
     program = program_command()
     option = config_argument()
-    can_read_data = config is None or not is_forbidden(config, study.task.data)
+    is_analyst = _is_analyst(site)
+    can_read_data = config is None or not (is_analyst or is_forbidden(config, study.task.data))
     has_own_code = _is_plugin(study) or bool(study.task.bundle) or task_type(study.task).runs_program
     needs_check = has_own_code or study.privacy.epsilon is not None  # private training hides invalid samples
     if can_read_data and needs_check:
         yield f"{program} check {out}{option}"
 
-    if task_type(study.task).is_started_by_site:
+    if task_type(study.task).is_started_by_site and not is_analyst:
         if config:
             socket = shlex.quote(os.path.relpath(config.state / SOCKET))
         else:

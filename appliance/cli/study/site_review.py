@@ -56,7 +56,7 @@ def review_site(
     if code_error:
         missing.append(code_error)
 
-    warnings = []
+    warnings = list(found.other_versions)
     if found.doubtful_packages and _has_run(details, config):
         warnings += [f"the study runs here without {text}" for text in found.doubtful_packages]
     else:

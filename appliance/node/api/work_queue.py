@@ -452,6 +452,9 @@ class WorkQueue:
                 assignment.overlap = "unknown"  # the program splits the changed rows itself
         elif assignment.data_report is None:
             assignment.data_report = report  # it sets or clears the warnings
+        elif report is not None:  # the program has sent a report of its own
+            state = msgspec.structs.replace(assignment.data_report.state, packages=report.state.packages)
+            assignment.data_report = msgspec.structs.replace(assignment.data_report, state=state)
         assignment.complete(result)
 
     def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task", pid: int = 0) -> None:

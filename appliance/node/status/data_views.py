@@ -17,6 +17,7 @@ from appliance.node.status.data_rows import ancestor_sites, evaluated_rows, row_
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.metrics import LOSS
 from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.versioning import DATASET_RULES_VERSION, FEATURE_VERSIONS
 from appliance.sdk.views.data import DATA_FILES, ROW_LIMIT_NOTE, DataView, SiteDataView, ValidationSet
 from appliance.sdk.views.studies import StudyView
@@ -43,7 +44,7 @@ def with_data(
     ancestry = find_ancestry(studies or {}, state)
     sites = _site_views(state)
 
-    notes = [*row_notes(state), *_shared_notes(state, sites)]
+    notes = [*row_notes(state), *_shared_notes(state, sites), *_package_notes(state)]
     warning = _selection_warning(state)
     if warning:
         notes.append(warning)
@@ -122,6 +123,21 @@ def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Ite
             f"At {format_names(ungrouped)}, the split used its fallback, because the group column is missing. "
             "One group's rows may be on both sides."
         )
+
+
+def _package_notes(state: StudyState) -> Iterator[str]:
+    """Yield the versions that sites have used, for each package of which the study states another one, or a range."""
+    records = sorted(state.progress.data.sites.items())
+    for requirement in recorded_requirements(state.study.task):
+        sites_by_version: dict[str, list[NodeName]] = {}
+        for site, record in records:
+            version = record.state.packages.get(requirement.name)
+            if version is not None:
+                sites_by_version.setdefault(version or "none", []).append(site)
+
+        used = [f"{version} at {format_names(sites)}" for version, sites in sites_by_version.items()]
+        if used:
+            yield f"The study records {requirement.label}; it ran with {', and with '.join(used)}."
 
 
 def _best_model_notes(state: StudyState) -> Iterator[str]:

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Iterator
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.study import Study
 from appliance.sdk.methods import data, model
 from appliance.sdk.methods.privacy import privacy_facts
@@ -105,3 +106,5 @@ def _digests(details: StudyDetails) -> Iterator[Fact]:
         yield f"File {name}", digest
     for name, version in task.packages.items():
         yield f"Package {name}", version
+    for requirement in recorded_requirements(task):
+        yield f"Package {requirement.key}, as recorded by the author", requirement.version or "any version"

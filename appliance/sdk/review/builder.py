@@ -7,7 +7,7 @@ from appliance.common.ids import NodeName, short_digest
 from appliance.common.invisible_characters import escape_invisible
 from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_risks, shared_totals
-from appliance.sdk.review.code import code_risks, describe_failure, describe_task
+from appliance.sdk.review.code import code_risks, describe_failure, describe_packages, describe_task
 from appliance.sdk.review.cohort import cohort_risks, table_topics
 from appliance.sdk.review.findings import LocalFindings, public_findings
 from appliance.sdk.review.risks import (
@@ -85,6 +85,7 @@ def _overview(details: StudyDetails, summary: list[Topic], local: LocalFindings)
     originals = {terms.variant_of.study for terms in details.terms.values() if terms.variant_of is not None}
     yield Topic("variant of", sorted(originals))
     yield Topic("task", [describe_task(details.study.task)])
+    yield Topic("packages", list(describe_packages(details.study.task)))
     if local.data_location:
         yield Topic("data", [f"{details.study.task.data}, at this site: {local.data_location}"])
     if local.validation_location:

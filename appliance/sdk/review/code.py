@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.common.ids import short_digest
+from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
@@ -18,6 +19,14 @@ def describe_task(task: TaskSettings) -> str:
     if task.code:
         return f"{task.name}, code {short_digest(task.code)}"
     return f"{task.name}, as installed at each site"
+
+
+def describe_packages(task: TaskSettings) -> Iterator[str]:
+    """Yield the packages that a study names, which a site may install for it."""
+    if recorded := [requirement.label for requirement in recorded_requirements(task)]:
+        yield f"{', '.join(recorded)}. A site with other versions can take part."
+    if pins := [f"{name} {version}" for name, version in task.packages.items()]:
+        yield f"required: {', '.join(pins)}"
 
 
 def describe_failure(study: Study) -> Iterator[str]:
@@ -44,6 +53,8 @@ def code_risks(study: Study) -> Iterator[str]:
         "the built-in trainer's privacy loss."
     )
     yield _describe_unverified(task)
+    if task.requirements or task.packages:
+        yield "The packages that it names are code too, with the same access. Check each name before you install them."
     if study.privacy.epsilon and task_type(task).runs_program:
         yield "Only the code itself adds noise, and its epsilon is not charged to this site's ledger."
     if not study.kind.has_model:

@@ -16,6 +16,7 @@ from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.sent_results import SentResults
 from appliance.trainer.process.task_files import TaskFiles
+from appliance.trainer.programs.package_versions import versions_here, versions_to_report
 from appliance.trainer.trainer import Trainer
 
 CACHE_DIR = "data"
@@ -99,6 +100,7 @@ class LoadedData:
             rows=self._history.rows,
             total_rows=total_rows,
             differs_from_initial=self._history.differs_from_initial,
+            packages=versions_to_report(self._study.task, versions_here(self._study.task)),
         )
         return DataReport(
             state=state,

@@ -8,10 +8,12 @@ import msgspec
 from msgspec import Struct
 
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
+from appliance.trainer.programs.package_versions import describe_absent
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -22,37 +24,48 @@ class MissingPackages(Struct, frozen=True):
     Attributes:
         errors: what the code can't start without.
         warnings: what the code may not need.
+        versions: the installed version of each package of ``task.requirements``.
     """
 
     errors: list[str]
     warnings: list[str] = []
+    versions: dict[str, str] = {}
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
 _missing_decoder = msgspec.json.Decoder(MissingPackages)
 
 
-def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle, data: Data | None = None) -> MissingPackages:
+def run_probe(python: str, data: Data, request: object, *options: str) -> bytes:
+    """Return the probe's JSON. Raises OSError or SubprocessError."""
+    output = subprocess.run(  # noqa: S603 - the operator's own Python
+        [python, probe.__file__, *options],
+        input=json.dumps(request).encode(),
+        env=inherited_environment() | dataset_variables(data, python),
+        capture_output=True,
+        timeout=PROBE_TIMEOUT_S,
+        check=True,
+    ).stdout
+    _, _, last_line = output.rpartition(b"\n")
+    return last_line
+
+
+def find_missing_packages(
+    python: str, task: TaskSettings, bundle: Bundle | None, data: Data | None = None
+) -> MissingPackages:
     """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs."""
     python = python or sys.executable
     data = data or Data()
     runs_program = task_type(task).runs_program
     modules = task_type(task).program_imports
     packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
-    request = probe.Request(files=dict(bundle.files), modules=list(modules), packages=packages)
+    files = {} if bundle is None else dict(bundle.files)
+    recorded = [requirement.name for requirement in recorded_requirements(task)]
+    request = probe.Request(files=files, modules=list(modules), packages=packages, recorded=recorded)
     key = f"data.{task.data}.python" if data.python else "trainer.python"
 
     try:
-        output = subprocess.run(  # noqa: S603 - the operator's own Python
-            [python, probe.__file__],
-            input=json.dumps(request).encode(),
-            env=inherited_environment() | dataset_variables(data, python),
-            capture_output=True,
-            timeout=PROBE_TIMEOUT_S,
-            check=True,
-        ).stdout
-        _, _, last_line = output.rpartition(b"\n")
-        missing = _missing_decoder.decode(last_line)
+        missing = _missing_decoder.decode(run_probe(python, data, request))
     except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
         if isinstance(error, OSError):
             reason = error.strerror
@@ -64,4 +77,5 @@ def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle, data:
     if runs_program or data.python:
         location += f" ({key})"
     errors = [message + location for message in missing.errors]
-    return MissingPackages(errors=errors, warnings=missing.warnings)
+    warnings = [*missing.warnings, *describe_absent(task, missing.versions, missing.warnings)]
+    return MissingPackages(errors=errors, warnings=warnings, versions=missing.versions)

@@ -41,15 +41,18 @@ class Program:
 
     Attributes:
         scratch: holds temporary files, until ``close``.
+        package_versions: the interpreter's version of each package of ``task.requirements``.
         may_restart: whether the site lets the trainer restart a program that hangs.
     """
 
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
-        if errors := find_missing_packages(site.python, study.task, bundle, site.data).errors:
-            raise OperatorError(f"this site lacks {'; '.join(errors)}")
+        packages = find_missing_packages(site.python, study.task, bundle, site.data)
+        if packages.errors:
+            raise OperatorError(f"this site lacks {'; '.join(packages.errors)}")
         require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study
+        self.package_versions = packages.versions
         self.may_restart = site.machine.restart_hung
         self._bundle = bundle
         self._site = site

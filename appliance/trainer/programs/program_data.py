@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from appliance.system.files import prepare_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR, count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.task_files import TaskFiles
+from appliance.trainer.programs.package_versions import versions_to_report
 
 _MIN_INTERVAL_S = 1.0
 _MAX_INTERVAL_S = 60.0
@@ -54,6 +56,7 @@ class ProgramData:
         self._path = trainer_dir / REVISIONS_DIR / f"{order.study.digest.removeprefix('sha256:')}+program"
         self._next_check_at = 0.0
         self._started_with = watch.data
+        self._packages: dict[str, str] = {}
 
         revision = self._count_revisions()
         self._record = _Record(started_at=None, revision=revision)
@@ -76,9 +79,18 @@ class ProgramData:
                 log.warning("study %s: its data changed; restart the trainer to load it again", self._study.name)
                 self._record_change(revision, needs_restart=True)
 
-        if self._record.report.needs_restart:
-            return self._record.report
-        return replace(self._record.report, warnings=self._task_files.check())
+        state = replace(self._record.report.state, packages=self._packages)
+        report = replace(self._record.report, state=state)
+        if report.needs_restart:
+            return report
+        return replace(report, warnings=self._task_files.check())
+
+    def report_packages(self, site: Site, versions: Mapping[str, str]) -> None:
+        """Add the program's versions to the reports. The node gets them at once, since a round may be short."""
+        self._packages = versions_to_report(self._study.task, versions)
+        if self._packages:
+            self._next_check_at = 0.0
+            self.report(site)
 
     def has_new_environment(self) -> bool:
         """Return whether a reload has changed the interpreter, the variables or the links since the program started."""

@@ -131,6 +131,7 @@ class ProgramRunner:
                 data = self._wait_for_data(site, order)
                 before_start = info_decoder.decode(site.ask("GET", "/v1/site"))
                 program, bundle = self._prepare(site, study)
+                data.report_packages(site, program.package_versions)
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 echo = LineEcho(self.output_label) if self.output_label else RawEcho()

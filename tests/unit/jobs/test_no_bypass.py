@@ -30,6 +30,9 @@ HARMLESS = (
     "appliance.trainer.loading.task_code.resolve_factory",
     # It parses source files, and runs none.
     "appliance.trainer.programs.module_names.find_imports",
+    # These only compare texts.
+    "appliance.trainer.programs.probe.is_bundled",
+    "appliance.trainer.programs.probe.satisfies",
     # These describe the result of a job.
     "appliance.local.simulation.events.Events",
     "appliance.trainer.flower.capture.",

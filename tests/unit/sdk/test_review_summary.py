@@ -77,7 +77,7 @@ SHOWN = {
 }
 ONLY_IN_SETTINGS = {
     "": "name trial",
-    "task.": "packages files",
+    "task.": "packages requirements files",
     "training.": "learning_rate epochs batch_size proximal seed steps weight_decay adam_epsilon input_l1 schedule "
     "warmup_rounds",
     "rounds.": "patience deadline_s interval_s watch better grace_s max_training_s",

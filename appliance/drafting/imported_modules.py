@@ -1,0 +1,106 @@
+"""Finds the modules of other people's packages that a bundle imports. The code is only parsed."""
+
+import ast
+import sys
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from appliance.trainer.programs.probe import is_bundled
+
+OWN_PACKAGES = {
+    "aiohappyeyeballs": "aiohappyeyeballs",
+    "aiohttp": "aiohttp",
+    "attrs": "attr",
+    "click": "click",
+    "cryptography": "cryptography",
+    "dp-accounting": "dp_accounting",
+    "joblib": "joblib",
+    "msgspec": "msgspec",
+    "numpy": "numpy",
+    "p2pfl-node": "p2pfl_node",
+    "p2pfl-node-client": "appliance",
+    "pathspec": "pathspec",
+    "pillow": "PIL",
+    "prometheus-client": "prometheus_client",
+    "pyarrow": "pyarrow",
+    "python-calamine": "python_calamine",
+    "rich": "rich",
+    "safetensors": "safetensors",
+    "scipy": "scipy",
+    "sdnotify": "sdnotify",
+    "torch": "torch",
+    "torchvision": "torchvision",
+    "triton": "triton",
+    "typing-extensions": "typing_extensions",
+    "xlsxwriter": "xlsxwriter",
+}
+"""The product's dependencies, each with its module. A site keeps its own versions, such as a build for its GPU."""
+_IMPORT_FUNCTIONS = ("import_module", "__import__")
+_IMPORT_ERRORS = {"ImportError", "ModuleNotFoundError"}
+
+
+class Import(NamedTuple):
+    """A module's dotted name, which may end with an attribute, and the file that imports it."""
+
+    module: str
+    path: str
+    is_optional: bool
+
+    @property
+    def top_level(self) -> str:
+        return self.module.partition(".")[0]
+
+
+def find_imports(files: Mapping[str, str]) -> list[Import]:
+    """Return the imports of all files, except of the standard library, of ``OWN_PACKAGES`` and of the files."""
+    provided = {*sys.stdlib_module_names, *OWN_PACKAGES.values(), "__main__"}
+    imports = []
+    for path, source in sorted(files.items()):
+        for found in _parse(path, source):
+            name = found.top_level
+            if name.isidentifier() and name not in provided and not is_bundled(name, path, files):
+                imports.append(found)
+    return imports
+
+
+def _parse(path: str, source: str) -> list[Import]:
+    if not path.endswith(".py"):
+        return []
+    try:
+        return list(_visit(ast.parse(source.encode()), path, is_optional=False))
+    except (SyntaxError, ValueError, RecursionError):  # the review and the dry run name such a file
+        return []
+
+
+def _visit(node: ast.AST, path: str, *, is_optional: bool) -> Iterator[Import]:
+    for module in _named_modules(node):
+        yield Import(module, path, is_optional)
+
+    children = list(ast.iter_child_nodes(node))
+    if isinstance(node, ast.If) and _last_name(node.test) == "TYPE_CHECKING":
+        children = [*node.orelse]
+    elif isinstance(node, ast.Try):
+        caught = [part for handler in node.handlers if handler.type for part in ast.walk(handler.type)]
+        is_optional |= not _IMPORT_ERRORS.isdisjoint(map(_last_name, caught))
+
+    for child in children:
+        yield from _visit(child, path, is_optional=is_optional)
+
+
+def _named_modules(node: ast.AST) -> list[str]:
+    match node:
+        case ast.Import(names=names):
+            return [alias.name for alias in names]
+        case ast.ImportFrom(module=str(module), names=names, level=0):
+            return [f"{module}.{alias.name}" for alias in names]
+        case ast.Call(func=function, args=[ast.Constant(value=str(module)), *_]):
+            if _last_name(function) in _IMPORT_FUNCTIONS:
+                return [module]
+    return []
+
+
+def _last_name(node: ast.AST) -> str:
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return name
+    return ""

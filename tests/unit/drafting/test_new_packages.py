@@ -1,0 +1,198 @@
+"""``study new`` records the packages that a bundle needs."""
+
+import json
+import re
+import sys
+import tomllib
+import venv
+from pathlib import Path
+
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.drafting.imported_modules import OWN_PACKAGES, find_imports
+from appliance.drafting.requirements_file import read_named_packages
+from appliance.jobs.local_site import LocalSite
+from appliance.protocol.requirements import normalize_name
+from appliance.study_setup.study_file import load_study
+from tests.unit.drafting.test_new_weights import CONFIG, make_cluster, new, run, write
+
+SCRIPT = """\
+import numpy as np
+from p2pfl_node import Site
+
+def unused():
+    import adapters
+
+for work in Site().work(first={"w": np.zeros(2)}):
+    work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for variable in ("P2PFL_CONFIG", "VIRTUAL_ENV", "CONDA_PREFIX"):
+        monkeypatch.delenv(variable, raising=False)
+    write({"src/train.py": SCRIPT})
+
+
+def make_environment(name="env"):
+    venv.create(name, symlinks=True)
+    (site_packages,) = Path(name).glob("lib/*/site-packages")
+    (site_packages / "base.pth").write_text("\n".join(filter(None, sys.path)))
+    return site_packages
+
+
+def install(site_packages, name, version, module, origin=None):
+    metadata = f"{site_packages}/{name.replace('-', '_')}-{version}.dist-info"
+    write(
+        {
+            f"{site_packages}/{module}": "raise SystemExit('imported')",
+            f"{metadata}/METADATA": f"Name: {name}\nVersion: {version}\n",
+            f"{metadata}/RECORD": f"{module},,\n",
+        }
+    )
+    if origin:
+        write({f"{metadata}/direct_url.json": json.dumps(origin)})
+
+
+def recorded(name="s"):
+    return load_study(Path(f"{name}.toml")).task.requirements
+
+
+def named(content):
+    Path("requirements.txt").write_bytes(content)
+    return [entry.text for entry in read_named_packages([], [Path("requirements.txt")]).requirements.values()]
+
+
+def test_imports_are_found_wherever_they_run():
+    source = """\
+import os, torch, helper, top
+from . import relative
+from typing import TYPE_CHECKING
+if TYPE_CHECKING:
+    import only_types
+try:
+    import optional
+except (OSError, ImportError):
+    pass
+class Model:
+    def load(self):
+        from nested.part import name
+        importlib.import_module("dynamic")
+"""
+    imports = find_imports({"sub/a.py": source, "sub/helper.py": "", "top/x.py": "def (", "notes.txt": "import no"})
+    found = {entry.module: entry.is_optional for entry in imports}
+    assert found == {"optional": True, "nested.part.name": False, "dynamic": False}
+
+
+def test_each_dependency_of_the_product_is_an_own_package():
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    assert {normalize_name(re.match(r"[\w.-]+", text)[0]) for text in project["dependencies"]} <= set(OWN_PACKAGES)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_requirements_file_is_read_as_people_save_it(encoding):
+    text = """\
+PEFT == 0.22.0 \\
+    --hash=sha256:00 \\
+    --hash sha256:11
+    # via café
+
+monai[nibabel, tqdm] >=1.4, <2  # images
+torch==2.1.0+cu118
+nvidia-cublas-cu12==12.1
+pywin32==306 ; sys_platform == "win32"
+timm==0.1; python_version < "3.9"
+timm==1.0; python_full_version >= '3.9.1' and (os_name == 'nt' or os_name == 'posix')
+einops>=0.7
+einops<1
+accelerate"""
+    expected = ["peft==0.22.0", "monai[nibabel,tqdm]>=1.4,<2", "timm==1.0", "einops>=0.7,<1", "accelerate"]
+    assert named(text.replace("\n", "\r\n").encode(encoding)) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("x @ https://user:secret@example.invalid/x.whl", "URL"),
+        ("git+https://example.invalid/x", "URL"),
+        ("./x", "path"),
+        ("x-1-py3-none-any.whl", "path"),
+        ("--index-url https://user:secret@example.invalid", "option"),
+        ("-e .", "option"),
+        ("x --no-binary x", "option"),
+        ("-r other.txt", "repeat"),
+        ("x=1.0", "version"),
+        ("x==1.0+cpu", "version"),
+        ("x; extra == 'a'", "marker"),
+        ("first==2", "two versions"),
+    ],
+)
+def test_requirement_that_a_study_cannot_have_is_refused_with_its_line(line, cause):
+    with pytest.raises(OperatorError, match=f"line 2: .*{cause}") as raised:
+        named(f"first==1\n{line}\n".encode())
+    assert "secret" not in str(raised.value)
+
+
+@pytest.mark.slow
+def test_versions_come_from_the_active_environment_if_the_site_lacks_the_packages(monkeypatch):
+    site_packages = make_environment()
+    install(site_packages, "Lora_Adapters", "1.2+cpu", "adapters.py")
+    install(site_packages, "space-used", "2", "space/used.py")
+    install(site_packages, "space-other", "3", "space/other.py")
+    install(site_packages, "private", "4", "mine.py", origin={"dir_info": {"editable": True}})
+    install(site_packages, "indirect", "5", "indirect.py")
+    write({"src/more.py": "from space import used\nimport mine"})
+    monkeypatch.setenv("VIRTUAL_ENV", str(Path("env").absolute()))
+
+    output = new("src/train.py", "--package", "indirect", "--package", "elsewhere")
+    assert recorded() == {"lora-adapters": "1.2", "space-used": "2", "indirect": "5", "elsewhere": ""}
+    assert "mine (in more.py)" in output
+
+    new("--from", "s.toml", "--package", "space-used>=2", name="copy")
+    assert recorded("copy") == {**recorded(), "space-used": ">=2"}
+
+
+@pytest.mark.slow
+def test_missing_module_is_named_until_a_package_has_its_name():
+    assert "adapters (in train.py)" in new("src/train.py")
+    assert not recorded()
+    assert "warning" not in new("src/train.py", "--force", "--package", "adapters==3")
+    assert recorded() == {"adapters": "3"}
+    assert "--python" in new("src/train.py", "--force", "--python", "/bin/false", status=1)
+
+
+@pytest.mark.slow
+def test_earlier_protocol_gets_no_requirements():
+    make_cluster()
+    file = Path(CONFIG[1])
+    file.write_text(file.read_text().replace("protocol = 7", "protocol = 6"))
+    install(make_environment(), "adapters", "1", "adapters.py")
+
+    new("src/train.py", "--python", "env/bin/python", *CONFIG)
+    assert "requirements" not in Path("s.toml").read_text()
+    assert "protocol 7" in new("src/train.py", "--force", "--package", "x", *CONFIG, status=1)
+
+
+@pytest.mark.slow
+def test_check_names_both_versions_and_only_a_pin_refuses():
+    make_cluster()
+    new("src/train.py", "--package", "pytest==0.1", *CONFIG)
+    assert f"pytest 0.1, but this site has {pytest.__version__}" in run("check", "s.toml", *CONFIG)
+
+    text = Path("s.toml").read_text()
+    Path("s.toml").write_text(f'{text}\n[task.packages]\npytest = "<1"\n')
+    assert "task.packages" in run("check", "s.toml", *CONFIG, status=1)
+
+
+@pytest.mark.slow
+def test_analyst_is_only_told_to_propose(monkeypatch):
+    make_cluster()
+    write({"src/train.py": "", "src/model/start.txt": "1"})
+    monkeypatch.setattr(LocalSite, "is_installed", True)
+    monkeypatch.setattr(LocalSite, "drops_root", False)
+
+    output = new("src/train.py", "--weights", "src/model", *CONFIG)
+    assert re.findall(r"p2pfl-node (study \w+|\w+)", output) == ["study propose"]

@@ -1,0 +1,81 @@
+"""A study's packages are compared with a site's, and the differences reach the result."""
+
+import itertools
+
+import msgspec
+import pytest
+from packaging.specifiers import SpecifierSet
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, DataState
+from appliance.protocol.requirements import is_range, study_requirements
+from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.study import Study
+from appliance.protocol.study_validation import find_study_error
+from appliance.protocol.versioning import required_features
+from appliance.trainer.programs.package_versions import describe_differences, versions_to_report
+from appliance.trainer.programs.probe import NOT_INSTALLED, satisfies
+
+VERSIONS = ["0.9", "1", "1.0.0", "1.0rc1", "1.0a2.dev1", "1.0.dev3", "1.0.post1", "1.2", "1.10.3", "2.0", "1!0.5"]
+TASK = TaskSettings(requirements={"same": "1.0", "Other[x]": "0.22", "ranged": ">=2", "any": "", "absent": "1"})
+INSTALLED = {"same": "1.0.0+cpu", "other": "0.19", "ranged": "2.5", "any": "odd text", "absent": NOT_INSTALLED}
+
+
+@pytest.mark.parametrize("relation", ["==", "!=", "<", "<=", ">", ">=", "~="])
+def test_ranges_mean_what_they_mean_to_pip(relation):
+    ranges = [relation + bound for bound in [*VERSIONS, "1.*", "1.0.*"] if is_range(relation + bound)]
+    assert ranges
+    for wanted, version in itertools.product(ranges, VERSIONS):
+        assert satisfies(version, wanted) == SpecifierSet(wanted).contains(version, prereleases=True), (version, wanted)
+
+
+def test_all_clauses_must_hold_and_odd_texts_match_only_themselves():
+    assert satisfies("1.5+cpu", ">=1, <2")
+    assert not satisfies("2", ">=1, <2")
+    assert satisfies("2004d", "2004d")
+    assert not satisfies("1", "")
+    assert not satisfies(NOT_INSTALLED, "!=1")
+
+
+@pytest.mark.parametrize(
+    "table",
+    [{"-e": ""}, {"x @ file:///x": ""}, {"x\n": ""}, {"x": "1\n"}, {"x": "1; os_name=='a'"}, {"x": "", "X": ""}],
+)
+def test_text_that_pip_could_misread_is_invalid_but_an_old_pin_is_refused_only_when_used(table):
+    assert find_study_error(Study(name="s", task=TaskSettings(requirements=table))).startswith("task.requirements")
+    assert not find_study_error(Study(name="s", task=TaskSettings(packages=table)))
+    with pytest.raises(OperatorError, match=r"task\.packages"):
+        study_requirements(TaskSettings(packages=table))
+
+
+def test_requirements_need_protocol_7():
+    assert required_features(Study(name="s", task=TASK)) == {"task.requirements": 7}
+
+
+def test_notice_has_both_versions():
+    (notice,) = describe_differences(TASK, INSTALLED)
+    assert "0.22" in notice
+    assert "0.19" in notice
+
+
+def test_report_has_each_version_that_the_study_does_not_state():
+    assert versions_to_report(TASK, INSTALLED) == {"other": "0.19", "ranged": "2.5", "any": "unknown", "absent": ""}
+
+
+def test_report_of_many_packages_decodes_and_keeps_the_difference():
+    task = TaskSettings(requirements={f"p{index}": "" for index in range(MAX_REPORTED_PACKAGES)} | {"z": "2"})
+    packages = versions_to_report(task, dict.fromkeys(task.requirements, "1"))
+    assert msgspec.convert({"packages": packages}, DataState).packages["z"] == "1"
+
+
+def test_peer_can_report_only_versions_of_the_studys_packages():
+    assert DataState(packages={"unlisted": "1"}).find_error(Study(name="s", task=TASK))
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert({"packages": {"other": "1\n"}}, DataState)
+
+
+def test_shared_state_keeps_a_version_that_has_trained_and_a_private_one_has_nothing_else():
+    recorded = DataState(packages={"other": "0.19"})
+    state = DataState(changes=1, packages={"unlisted": "1"})
+    assert state.to_share(Study(name="s", task=TASK), recorded) == DataState(changes=1, packages={"other": "0.19"})
+    assert state.to_share(Study(name="s", task=TASK, privacy=Privacy(epsilon=1.0)), recorded) == recorded
