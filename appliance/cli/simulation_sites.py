@@ -12,6 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.simulation.sites import SimulatedSites
+from appliance.jobs.site_python import prepared_config
 from appliance.protocol.settings import Data, SourceName
 from appliance.protocol.study import Study
 
@@ -27,7 +28,7 @@ def sites_of_nodes(study: Study, nodes: Sequence[LocalSite]) -> SimulatedSites:
             continue
         if node.config.node in configs:
             raise OperatorError(f"--config names the site {node.config.node} twice, so its rows would count twice")
-        configs[node.config.node] = node.config
+        configs[node.config.node] = prepared_config(node.config, study)
         if node.is_installed:
             installed = node.config.node
 

@@ -3,7 +3,8 @@
 import dataclasses
 import functools
 import os
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,13 +15,16 @@ from appliance.cli.shared import log_setup
 from appliance.cli.shared.help_layout import Command
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Monotonic, NodeName
+from appliance.common.ids import DataName, Monotonic, NodeName
 from appliance.config.config import DEFAULT_PATH, Config, load
+from appliance.config.prepared import prepared_directory
 from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import config_for_study
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.study_setup.prepared_environment import with_environment
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.hidden_paths import explain_hidden_paths
@@ -117,14 +121,25 @@ class _LabelledProcess:
         return self.process.poll(now, stopping=stopping)
 
 
-def create_setup(file: Path, config: Config, settings: DataSettings, directory: Path) -> "ProcessSetup":
-    """Return the setup of a node's task process. ``directory`` is the trainer's state directory."""
+def create_setup(
+    file: Path, config: Config, settings: DataSettings, directory: Path, python: str = sys.executable
+) -> "ProcessSetup":
+    """Return the setup of a node's task process.
+
+    Args:
+        directory: the trainer's state directory.
+        python: the trainer's interpreter. A task process may run in another.
+    """
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - imports PyTorch (slow)
 
     def replace_process(replacement: "Replacement") -> None:
         from appliance.cli import trainer_process  # noqa: PLC0415 - imports NumPy (slow)
 
         trainer_process.replace_process(replacement, file=file, config=config, settings=settings, directory=directory)
+
+    def prepared_datasets(study: Study) -> Mapping[DataName, Data]:
+        present = replace(config, data=dict(settings.read()))
+        return with_environment(present, study.task, python).data
 
     return ProcessSetup(
         approvals=Approvals.of_node(file, config.studies),
@@ -133,16 +148,20 @@ def create_setup(file: Path, config: Config, settings: DataSettings, directory: 
         directory=directory,
         personalization=config.trainer.personalization,
         find_code=functools.partial(site_code_directory, config),
-        program_settings=functools.partial(_program_settings, file, config, settings),
+        program_settings=functools.partial(_program_settings, file, config, prepared_datasets),
         read_datasets=settings.read,
+        prepared_datasets=prepared_datasets,
+        prepared_dir=prepared_directory(config),
         replace_process=replace_process,
     )
 
 
-def _program_settings(file: Path, config: Config, settings: DataSettings, study: Study) -> "SiteSettings":
+def _program_settings(
+    file: Path, config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], study: Study
+) -> "SiteSettings":
     from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
-    config = replace(config, data=dict(settings.read()))
+    config = replace(config, data=dict(datasets(study)))
     return SiteSettings.of_node(config_for_study(file, config, study), study)
 
 

@@ -35,6 +35,7 @@ class SuccessorRequest(Struct, frozen=True):
     reloaded_at: int | None
     directory: Path
     data: Data
+    trainer_python: str
     is_auxiliary: bool
     status_fd: int
     supervisor: int
@@ -54,6 +55,7 @@ def replace_process(
         reloaded_at=settings.reloaded_at,
         directory=directory,
         data=replacement.data,
+        trainer_python=sys.executable,
         is_auxiliary=replacement.is_auxiliary,
         status_fd=status.fd,
         supervisor=os.getppid(),

@@ -9,20 +9,25 @@ from appliance.config.config import Config
 from appliance.config.toml import read_config_text
 from appliance.protocol.study import Study
 from appliance.site.client import INSTALLED_STATE_DIR
-from appliance.task_types.registry import task_type
+from appliance.study_setup.prepared_environment import base_python, with_environment
 
 TRAINER_ENVIRONMENT = Path("/etc/sysconfig/p2pfl-trainer")
 _PYTHON_ASSIGNMENT = re.compile(r"(?m)^\s*P2PFL_PYTHON\s*=(.*)")
 
 
 def study_python(config: Config, study: Study) -> str:
-    """Return the interpreter in which a site runs a study's own code."""
-    data = config.data.get(study.task.data)
-    if data is not None and data.python:
-        return str(data.python)
-    if config.trainer.python and task_type(study.task).runs_program:
-        return str(config.trainer.python)
+    """Return the interpreter that a configuration names for a study's own code."""
+    return base_python(config, study.task, default_python(config))
+
+
+def default_python(config: Config) -> str:
+    """Return the interpreter of the site's trainer."""
     return trainer_python(config) or sys.executable
+
+
+def prepared_config(config: Config, study: Study) -> Config:
+    """Return the configuration with which a job runs a study's code: that in any environment of ``study prepare``."""
+    return with_environment(config, study.task, default_python(config))
 
 
 def trainer_python(config: Config | None) -> str:

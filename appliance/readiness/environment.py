@@ -6,6 +6,7 @@ from appliance.jobs.site_python import study_python, trainer_python
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.readiness.report import report_rows
+from appliance.study_setup.prepared_environment import outdated_warning
 from appliance.task_types.registry import task_type
 
 
@@ -25,6 +26,8 @@ def report_environment(config: Config, study: Study) -> list[str]:
             text = f"trainer.python applies only to scripts and Flower apps; for this task, set python in [data.{name}]"
             lines.append(format_warning(text))
 
+    if data.python and (warning := outdated_warning(data.python, study.name)):
+        lines.append(format_warning(warning))
     if data.environment:
         lines += report_rows("variables", [", ".join(data.environment)])
     links = data.links or {}

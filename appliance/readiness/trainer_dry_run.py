@@ -17,12 +17,14 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import Config, load
 from appliance.jobs.child_process import child_worker
 from appliance.jobs.job import Caller, Code, Job, SilentCaller
+from appliance.jobs.site_python import prepared_config, study_python
 from appliance.protocol.study import Study
 from appliance.readiness.assessment import Obstacle, assess_readiness
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.site.client import SOCKET, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.study_setup.prepared_environment import outdated_warning
 from appliance.tables.errors import EmptySetError
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.bundle_folder import fetch_bundle
@@ -52,7 +54,10 @@ class _ReadinessJob(Job[DryRunResult], frozen=True):
 
 def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir: Path) -> DryRunResult:
     """Try a study. ``config`` has the datasets that the trainer has loaded, which may be older than ``file``."""
-    result = _check_in_dataset_process(_ReadinessJob(order=order, config=config, trainer_dir=trainer_dir))
+    prepared = prepared_config(config, order.study)
+    result = _check_in_dataset_process(_ReadinessJob(order=order, config=prepared, trainer_dir=trainer_dir))
+    if warning := outdated_warning(study_python(prepared, order.study), order.study.name):
+        result = replace(result, warnings=(*result.warnings, warning))
 
     name = order.study.task.data
     if _needs_reload(name, file, config):

@@ -32,6 +32,7 @@ from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.jobs.model.export_formats import Export
 from appliance.jobs.model.export_job import Converted, ExportJob
+from appliance.jobs.site_python import prepared_config
 from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.sdk.client import NodeApi
@@ -248,7 +249,7 @@ def _create_job(conversion: Export, api: NodeApi, *, complete: bool, adapter_con
     bundle = api.bundle(bundle_digest) if bundle_digest else None
 
     return ExportJob(
-        config=conversion.config,
+        config=prepared_config(conversion.config, conversion.study),
         study=conversion.study,
         entry=conversion.entry,
         model=conversion.model_bytes,

@@ -19,6 +19,7 @@ from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
+from appliance.cli.study.prepare import prepare, prune
 from appliance.cli.study.result import result
 from appliance.cli.study.show import describe_wait, show
 from appliance.cli.study.wait import (
@@ -65,11 +66,12 @@ name_argument = click.argument("name")
 
 @click.group(
     cls=Group,
-    commands=[approve, code, metrics, new, refuse, result, show, wait],
+    commands=[approve, code, metrics, new, prepare, prune, refuse, result, show, wait],
     short_help="Start, approve, inspect and control studies.",
     sections=[
         Section(title="Write and start a study (analysts)", names=["new", "propose", "start"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
+        Section(title="Install what a study needs (administrators)", names=["prepare", "prune"]),
         Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics"]),
         Section(title="Interrupt or remove a study", names=["pause", "resume", "end-wait", "stop", "delete"]),
     ],

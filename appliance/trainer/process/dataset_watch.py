@@ -72,10 +72,6 @@ class DatasetWatch:
         """Return whether the data must be loaded again. Raises OperatorError if node.toml is unusable."""
         return self._read_datasets() != self.datasets or self._look() != self.snapshot
 
-    def read_data(self) -> Data:
-        """Return the dataset's present settings, without adopting them. Raises OperatorError."""
-        return self._read_datasets().get(self._name, Data())
-
     def find_unfinished_export(self) -> str:
         """Return why the files of ``snapshot`` must not be read yet, or an empty string."""
         if self.snapshot.staging:

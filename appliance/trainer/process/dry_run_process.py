@@ -18,6 +18,8 @@ from appliance.common.problems.faults import TABLE_TOO_LARGE
 from appliance.common.timing import Backoff
 from appliance.site.client import RESPONSE_TIMEOUT_S, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.study_setup.prepared_environment import ENVIRONMENTS_DIR
+from appliance.study_setup.prepared_weights import weights_directory
 from appliance.task_types.registry import task_type
 from appliance.trainer.process.supervisor import clean_up_child, describe_exit, fork_child, is_killed, kill_group
 from appliance.trainer.process.table_memory import MAX_ATTEMPTS
@@ -114,8 +116,10 @@ class DryRunProcess:
         return True
 
     def _find_inputs(self, order: DryRunOrder) -> object:
-        """Return a value that changes with a reload, and with a dataset's file. It lists no directory."""
+        """Return a value that changes with a reload, with the prepared files, and with a dataset's file."""
         paths = [self._setup.socket]
+        if prepared := self._setup.prepared_dir:
+            paths += [prepared / ENVIRONMENTS_DIR, weights_directory(order.study.task, prepared)]
         with contextlib.suppress(OperatorError, KeyError):  # the dry run reports it
             data = self._setup.read_datasets()[order.study.task.data]
             paths += [*data.paths, *data.link_targets]

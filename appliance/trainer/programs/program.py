@@ -53,6 +53,7 @@ class Program:
 
         self.study = study
         self.package_versions = packages.versions
+        self.dataset = site.data
         self.may_restart = site.machine.restart_hung
         self._bundle = bundle
         self._site = site

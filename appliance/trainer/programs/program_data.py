@@ -55,7 +55,6 @@ class ProgramData:
         self._task_files = TaskFiles(watch)
         self._path = trainer_dir / REVISIONS_DIR / f"{order.study.digest.removeprefix('sha256:')}+program"
         self._next_check_at = 0.0
-        self._started_with = watch.data
         self._packages: dict[str, str] = {}
 
         revision = self._count_revisions()
@@ -91,16 +90,6 @@ class ProgramData:
         if self._packages:
             self._next_check_at = 0.0
             self.report(site)
-
-    def has_new_environment(self) -> bool:
-        """Return whether a reload has changed the interpreter, the variables or the links since the program started."""
-        try:
-            new = self._watch.read_data()
-        except OperatorError:  # node.toml is unusable
-            return False
-
-        old = self._started_with
-        return (old.python, old.environment, old.links) != (new.python, new.environment, new.links)
 
     def report(self, site: Site) -> None:
         """Check the files and tell the node, if that is due. It is repeated, because the node may have restarted."""

@@ -226,7 +226,7 @@ class ProgramRunner:
                     return _Outcome.HUNG
 
                 is_between_rounds = is_open and info.work is None
-                if is_between_rounds and data.has_new_environment():
+                if is_between_rounds and self._has_new_environment(program):
                     return _Outcome.UNNEEDED  # the next work order starts the program with the new settings
                 if has_work or is_between_rounds:
                     unneeded_since = math.inf
@@ -239,6 +239,16 @@ class ProgramRunner:
                 grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
                 if state is LocalStudyState.REFUSED or unneeded_s > grace_s:
                     return _Outcome.UNNEEDED
+
+    def _has_new_environment(self, program: Program) -> bool:
+        """Return whether a reload or ``study prepare`` has changed the interpreter, the variables or the links."""
+        try:
+            new = self.settings_for(program.study).data
+        except OperatorError:  # node.toml is unusable, or lacks the dataset
+            return False
+
+        old = program.dataset
+        return (old.python, old.environment, old.links) != (new.python, new.environment, new.links)
 
     def start_server_apps(self) -> None:
         """Start the thread that runs the ServerApp of each Flower study that this site has started."""

@@ -33,6 +33,8 @@ HARMLESS = (
     # These only compare texts.
     "appliance.trainer.programs.probe.is_bundled",
     "appliance.trainer.programs.probe.satisfies",
+    # It copies a module of ours into an environment.
+    "appliance.trainer.vision_hook.install_hook",
     # These describe the result of a job.
     "appliance.local.simulation.events.Events",
     "appliance.trainer.flower.capture.",

@@ -1,0 +1,244 @@
+"""``p2pfl-node study prepare`` and ``study prune``: a site's packages and pinned files for its studies."""
+
+import sys
+from pathlib import Path
+
+import click
+import msgspec
+from msgspec import Struct
+
+from appliance.cli.shared.help_layout import Command
+from appliance.cli.shared.job_terminal import run_job
+from appliance.cli.shared.options import config_option, with_config
+from appliance.cli.shared.progress import show_progress
+from appliance.common.errors import OperatorError
+from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
+from appliance.common.text_sanitizing import escape_lines
+from appliance.common.wrapping import format_warning, wrap
+from appliance.config.config import Config, load
+from appliance.config.prepared import prepared_directory
+from appliance.consent.approvals import Approvals
+from appliance.consent.privacy_limit import config_for_study
+from appliance.environments.pip_process import PackageSource
+from appliance.environments.pip_settings import index_variables
+from appliance.environments.preparation import Preparation, prepare_study, remove_unused, require_may_prepare
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.site_python import prepared_config
+from appliance.protocol.requirements import study_requirements
+from appliance.protocol.study import Study
+from appliance.readiness.dry_run import DryRunJob
+from appliance.readiness.request import StudyStart
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.prepared_environment import InstalledPackage
+from appliance.study_setup.prepared_weights import weights_directory
+from appliance.task_types.registry import task_type
+
+_SEVERAL_INDEXES = (
+    "pip's configuration has extra-index-url, so a package may come from any of its indexes. To use only one, "
+    "pass --index-url."
+)
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+class _Report(Struct, frozen=True, kw_only=True):
+    """The output of ``--json``. ``python`` and ``weights`` are None if the study has none among the prepared files."""
+
+    study: str
+    digest: str
+    changed: bool
+    python: str | None
+    packages: list[InstalledPackage]
+    weights: str | None
+    ok: bool
+    check: list[str]
+
+
+@click.command(
+    cls=Command,
+    short_help="Install a study's packages and pinned files at this site.",
+    examples={
+        "Install the packages from this site's index, and the weights that the author has sent": (
+            "sudo p2pfl-node study prepare letters --weights letters.files"
+        ),
+        "Install the packages without a network": "sudo p2pfl-node study prepare letters --wheels /srv/wheels",
+    },
+)
+@config_option
+@click.argument("name")
+@click.option("--digest", default="", help="Prepare only the study with this digest, even if it is not approved.")
+@click.option(
+    "--weights",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="A directory with the study's pinned files. Can be repeated.",
+)
+@click.option(
+    "--wheels",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Take the packages only from the wheels in this directory.",
+)
+@click.option("--index-url", default="", metavar="URL", help="The package index.  [default: from pip's configuration]")
+@json_option
+def prepare(
+    file: Path, name: str, *, digest: str, weights: tuple[Path, ...], wheels: Path | None, index_url: str, as_json: bool
+) -> None:
+    """Install a study's packages and pinned files at this site, and then try the study, as check does.
+
+    The packages go into an environment that reuses the site's PyTorch. The trainer uses it without a restart.
+    A package can do all that the study's code can, so this needs the study's approval, its digest, or a confirmation.
+    """
+    if wheels is not None and index_url:
+        raise click.UsageError("give either --wheels or --index-url")
+
+    config = load(file)
+    site = LocalSite(file=file, config=config)
+    require_may_prepare(site, config)
+    details = NodeApi(config.state).study(name, archived=True)
+    study = details.study
+    _require_consent(study, name, Approvals.of_node(file, config.studies), digest)
+
+    source = PackageSource(wheels=wheels)
+    if wheels is None:
+        source = PackageSource(variables=index_variables(index_url))
+    with show_progress(f"preparing {study.name}"):
+        preparation = prepare_study(config, study, source, weights)
+    if preparation.has_changed and preparation.environment and "PIP_EXTRA_INDEX_URL" in source.variables:
+        click.echo(format_warning(_SEVERAL_INDEXES), err=True)
+
+    directory = weights_directory(study.task, prepared_directory(config).absolute())
+    pinned = str(directory) if directory.is_dir() else None
+    if as_json:
+        _print_json(site, config, details, preparation, pinned)
+        return
+
+    _print_preparation(study, preparation, pinned)
+    click.echo(_check(site, config, details))
+
+
+def _require_consent(study: Study, name: str, approvals: Approvals, digest: str) -> None:
+    """Only the digest of this very study counts, since that covers its packages. The node's word counts for nothing."""
+    review = with_config(f"p2pfl-node study show {name}")
+    if approvals.is_refused(study.digest):
+        raise OperatorError(f"this site has refused the study {name}; to reverse that, approve it after {review}")
+
+    if digest:
+        digits = digest.removeprefix("sha256:")
+        if len(digits) < SHORT_DIGEST_DIGITS:
+            raise OperatorError(f"--digest needs at least the {SHORT_DIGEST_DIGITS} digits that study show prints")
+        if not study.digest.startswith(f"sha256:{digits}"):
+            raise OperatorError(f"the study {name} has another digest than {digest}; review it again: {review}")
+        return
+
+    if not approvals.covers_study(study) and not _confirm(study):
+        raise OperatorError(
+            f"this site has not approved the study {name}; approve it, or add --digest, after its review: {review}"
+        )
+
+
+def _confirm(study: Study) -> bool:
+    if sys.stdin is None or not sys.stdin.isatty():
+        return False
+
+    text = f"this site has not approved the study {study.name}. This command runs its code"
+    if study.task.bundle and (requirements := study_requirements(study.task)):
+        packages = ", ".join(requirement.text for requirement in requirements)
+        text += f", and that of {packages} and their dependencies"
+    click.echo(format_warning(f"{text}, which can read and change all data of the trainer."), err=True)
+    click.echo(f"The study's digest is {short_digest(study.digest)}.", err=True)
+    return click.confirm("Have you reviewed it, and do you want to prepare it?", err=True)
+
+
+def _print_preparation(study: Study, preparation: Preparation, pinned: str | None) -> None:
+    if preparation.has_changed:
+        click.echo(f"Prepared {study.name}.")
+    else:
+        click.echo(f"There is nothing to install for {study.name}.")
+
+    if preparation.environment is not None:
+        packages = ", ".join(f"{each.name}=={each.version}" for each in preparation.environment.record.packages)
+        click.echo(wrap(f"Its environment has {packages}.", indent=2))
+    if pinned is not None:
+        click.echo(f"Its pinned files are in {pinned}")
+
+
+def _print_json(
+    site: LocalSite, config: Config, details: StudyDetails, preparation: Preparation, pinned: str | None
+) -> None:
+    """Check the study, and print the report even if that fails."""
+    failure = None
+    try:
+        text = _check(site, config, details)
+    except OperatorError as error:
+        failure = error
+        text = str(error)
+
+    environment = preparation.environment
+    report = _Report(
+        study=details.study.name,
+        digest=details.study.digest,
+        changed=preparation.has_changed,
+        python=None if environment is None else str(environment.python),
+        packages=[] if environment is None else environment.record.packages,
+        weights=pinned,
+        ok=failure is None,
+        check=text.splitlines(),
+    )
+    click.echo(msgspec.json.encode(report))
+    if failure is not None:
+        raise failure
+
+
+def _check(site: LocalSite, config: Config, details: StudyDetails) -> str:
+    """Try the study on this site's data, and return the report. Raises OperatorError."""
+    study = details.study
+    if not study.includes(config.node):
+        return "The study was not run, because this site is not in privacy.sites."
+    if task_type(study.task).is_started_by_site:
+        return "The study was not run, because this site starts its script itself."
+
+    api = NodeApi(config.state)
+    job = DryRunJob(
+        config=prepared_config(config_for_study(site.file, config, study), study),
+        study=study,
+        bundle=api.bundle(study.task.bundle) if study.task.bundle else None,
+        start=StudyStart.of_details(details, config.node, api.studies(archived=True)),
+    )
+    try:
+        result = run_job(job, site, digest=study.digest)
+        if result.exclusion:
+            raise OperatorError(result.exclusion)
+    except OperatorError as error:
+        raise OperatorError(f"this site can't run the study {study.name} yet: {error}") from None
+    return f"This site can run the study {study.name}.\n{escape_lines(result.report)}"
+
+
+@click.command(
+    cls=Command,
+    short_help="Remove the prepared files that no study needs.",
+    examples={"Free the space of deleted studies": "sudo p2pfl-node study prune"},
+)
+@config_option
+@json_option
+def prune(file: Path, *, as_json: bool) -> None:
+    """Remove the environments and pinned files of study prepare that only deleted or refused studies have used.
+
+    A finished or archived study keeps them, because model export may need them.
+    """
+    config = load(file)
+    require_may_prepare(LocalSite(file=file, config=config), config)
+    approvals = Approvals.of_node(file, config.studies)
+    studies = [details.study for details in NodeApi(config.state).studies(archived=True, proposed=True)]
+    tasks = [study.task for study in studies if not approvals.is_refused(study.digest)]
+
+    removed = [str(path) for path in remove_unused(config, tasks)]
+    if as_json:
+        click.echo(msgspec.json.encode({"changed": bool(removed), "removed": removed}))
+        return
+    for path in removed:
+        click.echo(f"removed {path}")
+    if not removed:
+        click.echo("There is nothing to remove.")
