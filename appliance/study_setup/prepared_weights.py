@@ -10,12 +10,13 @@ import stat
 from collections.abc import Iterable, Sequence
 from io import BufferedReader
 from pathlib import Path
+from typing import NamedTuple
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.common.sizes import RESERVED_BYTES, format_size
 from appliance.config.config import Config, find_code_directory
-from appliance.config.prepared import prepared_directory
+from appliance.config.prepared import INSTALLED_PREPARED_DIR, prepared_directory
 from appliance.protocol.bundle import validate_paths
 from appliance.protocol.settings import TaskSettings
 from appliance.study_setup.pinned_files import format_listing
@@ -23,6 +24,14 @@ from appliance.system.files import fsync_directory, state_errors, swap_directori
 
 _WEIGHTS_DIR = "weights"
 _STAGING_DIR = ".staging"
+_TRAINER_GROUP = "p2pfl-trainer"
+
+
+class _Original(NamedTuple):
+    """A file to install, and the owner of the value of ``--weights`` in which it was found."""
+
+    path: Path
+    owner: int
 
 
 def can_prepare_weights(task: TaskSettings) -> bool:
@@ -101,22 +110,23 @@ def remove_unused_weights(tasks: Iterable[TaskSettings], prepared: Path) -> dict
     return removed
 
 
-def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> Path:
+def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> _Original:
     """Return the file of ``sources`` that has this digest, and this name or its end. Raises OperatorError."""
     parts = Path(name).parts
     endings = [Path(*parts[start:]) for start in range(len(parts))]
-    candidates = []
+    candidates: dict[Path, Path] = {}
     for source in sources:
         if not os.path.exists(source):
             raise OperatorError(f"--weights: {source} does not exist, or can't be read")
         if source.is_file():
-            candidates.append(source)
+            candidates[source] = source
         for root in (source, *sorted(source.glob("snapshots/*"))):  # a model in Hugging Face's cache
-            candidates += [root / ending for ending in endings]
+            candidates.update({root / ending: source for ending in endings})
 
-    for path in candidates:
-        if _has_digest(path, digest):
-            return path
+    for path, source in candidates.items():
+        owner = source.lstat().st_uid or source.stat().st_uid  # root's own link stands for its target
+        if _has_digest(path, digest, owner):
+            return _Original(path=path, owner=owner)
 
     for path in candidates:
         if path.name == parts[-1] and os.path.islink(path) and not os.path.exists(path):
@@ -129,27 +139,36 @@ def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> Path:
     raise OperatorError(f"--weights: {name} is not in {shown}; name the study's NAME.files, or the model's directory")
 
 
-def _has_digest(path: Path, digest: Digest) -> bool:
+def _has_digest(path: Path, digest: Digest, owner: int | None = None) -> bool:
     """Return whether a path leads to a regular file with this digest. Raises OperatorError if it can't be read."""
     try:
         if not path.is_file():
             return False
-        with _open_file(path) as file:
+        with _open_file(path, owner) as file:
             return digest == "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
         raise OperatorError(f"{path} can't be read ({error.strerror})") from None
 
 
-def _open_file(path: Path) -> BufferedReader:
-    """Open a regular file, although its owner may just have replaced it by a pipe or a device."""
+def _open_file(path: Path, owner: int | None) -> BufferedReader:
+    """Open a regular file in a directory that ``owner`` may change at any time. None stands for our own directory.
+
+    Root follows links, of which Hugging Face's snapshots consist, but not to another user's private file.
+    """
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
-    if not stat.S_ISREG(os.fstat(fd).st_mode):
+    status = os.fstat(fd)
+    if not stat.S_ISREG(status.st_mode):
         os.close(fd)
         raise OperatorError(f"{path} has just changed")
+
+    is_foreign = owner not in (None, status.st_uid) and not status.st_mode & stat.S_IROTH
+    if is_foreign and os.geteuid() == 0:
+        os.close(fd)
+        raise OperatorError(f"--weights: {path} is private, and has another owner than its directory; give it that one")
     return os.fdopen(fd, "rb")
 
 
-def _install(task: TaskSettings, originals: dict[str, Path], target: Path) -> None:
+def _install(task: TaskSettings, originals: dict[str, _Original], target: Path) -> None:
     """Copy the files into a directory that only this user can enter, and publish it once the copies are verified."""
     for directory in (target.parent.parent, target.parent):
         if not directory.exists():
@@ -158,7 +177,7 @@ def _install(task: TaskSettings, originals: dict[str, Path], target: Path) -> No
 
     staging = target.with_name(_STAGING_DIR)
     shutil.rmtree(staging, ignore_errors=True)  # of a run that was killed
-    size = sum(path.stat().st_size for path in originals.values())
+    size = sum(original.path.stat().st_size for original in originals.values())
     if shutil.disk_usage(target.parent).free < size + RESERVED_BYTES:
         raise OperatorError(f"{target.parent} has no room for the pinned files ({format_size(size)}); free some space")
 
@@ -167,12 +186,14 @@ def _install(task: TaskSettings, originals: dict[str, Path], target: Path) -> No
         for name, original in originals.items():
             _copy(original, staging / name)
             if not _has_digest(staging / name, task.files[name]):
-                raise OperatorError(f"--weights: {original} has just changed")
+                raise OperatorError(f"--weights: {original.path} has just changed")
 
-        subdirectories = [path for path in staging.rglob("*") if path.is_dir()]
-        for directory in (*subdirectories, staging):
+        for directory in filter(Path.is_dir, staging.rglob("*")):
             directory.chmod(0o755)
             fsync_directory(directory)
+        _grant_access(task, staging)
+        fsync_directory(staging)
+
         if target.exists():
             swap_directories(target, staging)
         else:
@@ -182,9 +203,23 @@ def _install(task: TaskSettings, originals: dict[str, Path], target: Path) -> No
         shutil.rmtree(staging, ignore_errors=True)
 
 
-def _copy(original: Path, target: Path) -> None:
+def _grant_access(task: TaskSettings, directory: Path) -> None:
+    """Let the trainer read the files, which may be licensed. An analyst needs those of a built-in task to export."""
+    if task.is_built_in:
+        directory.chmod(0o755)
+        return
+
+    if directory.is_relative_to(INSTALLED_PREPARED_DIR):
+        try:
+            shutil.chown(directory, group=_TRAINER_GROUP)
+        except LookupError:
+            raise OperatorError(f"this machine has no group {_TRAINER_GROUP}; install the packages") from None
+    directory.chmod(0o750)
+
+
+def _copy(original: _Original, target: Path) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
-    with _open_file(original) as source, target.open("xb") as copy:
+    with _open_file(original.path, original.owner) as source, target.open("xb") as copy:
         shutil.copyfileobj(source, copy)
         copy.flush()
         if os.fstat(source.fileno()).st_mode & stat.S_IXUSR:  # a pinned tool

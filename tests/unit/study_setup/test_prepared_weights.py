@@ -79,9 +79,26 @@ def test_image_task_gets_a_single_file_of_any_name(tmp_path, config, prepared):
     write(tmp_path, {"model.safetensors": b"weights"})
     install_weights(task, [tmp_path / "model.safetensors"], prepared)
     assert read(site_code_directory(config, task)) == {"resnet18.safetensors": b"weights"}
+    assert site_code_directory(config, task).stat().st_mode & stat.S_IXOTH  # an analyst's export reads it
 
 
-def test_everyone_can_read_and_nobody_can_write_the_files_whatever_the_umask(tmp_path, config, prepared):
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_follows_no_link_to_a_private_file_of_another_user(tmp_path, prepared):
+    source = write(tmp_path / "source")
+    private = tmp_path / "private"
+    (source / "models/base/config.json").rename(private)
+    (source / "models/base/config.json").symlink_to(private)
+    private.chmod(0o600)
+    os.chown(source, 12345, 12345)
+    with pytest.raises(OperatorError, match="private"):
+        install_weights(TASK, [source], prepared)
+
+    os.chown(private, 12345, 12345)
+    assert install_weights(TASK, [source], prepared)
+
+
+def test_group_can_read_and_nobody_can_write_the_files_whatever_the_umask(tmp_path, config, prepared):
     source = write(tmp_path / "source")
     (source / "models/base/config.json").chmod(0o4700)
     umask = os.umask(0o077)
@@ -91,6 +108,7 @@ def test_everyone_can_read_and_nobody_can_write_the_files_whatever_the_umask(tmp
         os.umask(umask)
 
     modes = {path: stat.S_IMODE(path.stat().st_mode) for path in (prepared, *prepared.rglob("*"))}
+    assert modes.pop(site_code_directory(config, TASK)) == 0o750
     assert {mode for path, mode in modes.items() if path.is_dir()} == {0o755}
     files = {path.name: mode for path, mode in modes.items() if path.is_file()}
     assert files == {"config.json": 0o555, "model.safetensors": 0o444}
@@ -117,7 +135,7 @@ def test_file_that_changes_before_it_is_copied_installs_nothing(tmp_path, prepar
     copy = prepared_weights._copy
 
     def change_and_copy(original, target):
-        original.write_text("other")
+        original.path.write_text("other")
         copy(original, target)
 
     monkeypatch.setattr(prepared_weights, "_copy", change_and_copy)
