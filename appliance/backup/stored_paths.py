@@ -120,7 +120,7 @@ STORED_PATHS = (
     StoredPath("trainer/own/*", "a study's local model", Replace()),
     _round_state("trainer/checkpoint", "checkpoints, stored updates, and what `federate` keeps"),
     _machine_state("trainer/data", "cached data"),
-    _machine_state("trainer/unpacked-bundles", "running code"),
+    _machine_state("trainer/unpacked-bundles", "running code, and each study's copy of its pinned files"),
     _machine_state("trainer/code", "leftover unpacked bundles"),
     _machine_state("trainer/before-restore-*", "what a restore has replaced"),
 )

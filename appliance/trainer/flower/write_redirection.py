@@ -4,25 +4,18 @@ import builtins
 import contextlib
 import functools
 import importlib
-import inspect
 import io
 import os
 import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
-_NATIVE_WRITERS = {
-    "torch.serialization": ("save", "f"),
-    "safetensors.numpy": ("save_file", "filename"),
-    "safetensors.torch": ("save_file", "filename"),
-}
-"""By module: a function that writes without Python's ``open``, and its parameter with the path."""
+from appliance.trainer.programs.native_writers import NativeWriterHook
+
 _METADATA_READERS = ("access", "getxattr", "listxattr", "lstat", "stat")
 _METADATA_WRITERS = ("chmod", "chown", "removexattr", "setxattr", "utime")
 
@@ -84,7 +77,7 @@ class WriteRedirection:
             for name in ("sqlite3", "sqlite3.dbapi2"):
                 module = importlib.import_module(name)
                 vars(module)["connect"] = functools.partial(self._connect, module.connect)
-        sys.meta_path.insert(0, self)
+        sys.meta_path.insert(0, NativeWriterHook(self._for_writing))
 
     def _redirect_os_function(self, name: str, locate: Callable[[Any], Any]) -> None:
         """Replace a function of ``os`` with a wrapper that first maps its path with ``locate``."""
@@ -225,35 +218,6 @@ class WriteRedirection:
         if uri is not None:
             location = f"file:{quote(location)}?{uri.query}"
         return connect(location, *arguments, **options)
-
-    def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> ModuleSpec | None:
-        """As an import hook: redirect a native writer as soon as its module has run."""
-        if name not in _NATIVE_WRITERS:
-            return None
-        spec = PathFinder.find_spec(name, path)
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_redirect(module: ModuleType) -> None:
-            execute(module)
-            function_name, parameter = _NATIVE_WRITERS[name]
-            write = getattr(module, function_name)
-            setattr(module, function_name, self._redirected(write, parameter))
-
-        spec.loader.exec_module = execute_and_redirect  # type: ignore[method-assign]  # only this module's loader
-        return spec
-
-    def _redirected(self, write: Callable[..., Any], parameter: str) -> Callable[..., Any]:
-        """Return a wrapper of ``write`` that redirects the path in the named parameter."""
-
-        @functools.wraps(write)
-        def redirected(*arguments: Any, **options: Any) -> Any:
-            call = inspect.signature(write).bind(*arguments, **options)
-            call.arguments[parameter] = self._for_writing(call.arguments[parameter])
-            return write(*call.args, **call.kwargs)
-
-        return redirected
 
 
 def _is_link(path: Any) -> bool:

@@ -67,6 +67,7 @@ class ScratchDirectory:
 
     def __init__(self, bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Path) -> None:
         self._manifest: _Manifest | None = None
+        self._pinned = task.files
         self._working_copies = select_working_copies(task, bundle)
         with state_errors("write", parent):
             parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -82,14 +83,17 @@ class ScratchDirectory:
             self.close()
             raise
 
-    def set_workspace(self, workspace: Path, reserved: Collection[str] = ()) -> None:
+    def set_workspace(self, workspace: Path, reserved: Collection[str] = (), pinned_copy: Path | None = None) -> None:
         """Record where the output belongs, and give a program its pinned files. Call this once, before it runs.
 
-        ``reserved`` are the names of the dataset's links, which take the place of the bundle's files.
+        Args:
+            reserved: the names of the dataset's links, which take the place of the bundle's files.
+            pinned_copy: the directory that keeps the study's copy of the pinned files; None keeps it only for this run.
         """
         copies = [name for name in self._working_copies if not any(map(Path(name).is_relative_to, reserved))]
         with state_errors("write", self.path):
-            replace_links(copies, self.code)
+            pinned = {name: digest for name, digest in self._pinned.items() if name in copies}
+            replace_links(pinned, self.code, pinned_copy or self.temporary / "pinned")
 
             relative_workspace = os.path.relpath(workspace.resolve(), self.path)
             names = [str(path.relative_to(self.code)) for path in _walk(self.code)]

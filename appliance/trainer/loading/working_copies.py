@@ -1,11 +1,13 @@
 """Provides the files of ``task.files`` beside a program's code, and in its working directory while it runs.
 
-They are copies and not links, because a program often saves its model under the name from which it has loaded it.
-A copy has its original's modification time, which shows whether the program has changed it, also after a crash.
+A program often saves its model under the name from which it has loaded it, so it never gets the site's own files.
+Each study has one copy until it ends, and the program gets hard links to that copy (see ``copy_on_write``).
+A file's modification time shows whether the program has changed it, also after a crash.
 """
 
 import contextlib
 import filecmp
+import hashlib
 import os
 import shutil
 import stat
@@ -14,9 +16,19 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
+
+PINNED_COPY_PREFIX = "pinned-"
+
+
+def pinned_copy_path(parent: Path, study: Study) -> Path:
+    """Return the directory of a study's copy of its pinned files. ``parent`` holds the scratch directories."""
+    hex_digest = study.digest.removeprefix("sha256:")
+    return parent.absolute() / f"{PINNED_COPY_PREFIX}{hex_digest}"
 
 
 def select_working_copies(task: TaskSettings, bundle: Bundle) -> list[str]:
@@ -34,11 +46,37 @@ def select_working_copies(task: TaskSettings, bundle: Bundle) -> list[str]:
     return [*task.files, *sorted(bundled)]
 
 
-def replace_links(names: Collection[str], code: Path) -> None:
-    """Replace the links among these files of ``code`` by copies, which the program may overwrite. Raises OSError."""
-    for name in names:
-        if (code / name).is_symlink():
-            _copy(code / name, code / name)
+def replace_links(digests: Mapping[str, Digest], code: Path, pinned_copy: Path) -> None:
+    """Replace the links from ``code`` to the site's files by hard links to the study's copy. Raises OSError.
+
+    A file is copied only if ``pinned_copy`` lacks it, or if a program has changed it there.
+    """
+    for name, digest in digests.items():
+        path = code / name
+        if not path.is_symlink():
+            continue
+
+        kept = pinned_copy / name
+        if _has_digest(kept, digest):
+            kept.chmod(_copy_mode(path))
+            _link_or_copy(kept, path)
+            continue
+
+        kept.unlink(missing_ok=True)  # first, so that the disk needs no room for both
+        _copy(path, path)
+        with contextlib.suppress(OSError):  # without hard links, each start makes a copy
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            os.link(path, kept)
+
+
+def _has_digest(path: Path, digest: Digest) -> bool:
+    try:
+        if not stat.S_ISREG(path.lstat().st_mode):
+            return False
+        with path.open("rb") as file:
+            return digest == "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()
+    except OSError:
+        return False
 
 
 def stat_fingerprint(path: Path) -> str:
@@ -48,26 +86,48 @@ def stat_fingerprint(path: Path) -> str:
 
 
 def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> None:
-    """Copy these files of ``code``, except those that the workspace has. Raises OSError and OperatorError."""
+    """Provide these files of ``code``, except those that the workspace has. Raises OSError and OperatorError."""
     for name in names:
         target = workspace / name
         if os.path.lexists(target):
             if not _find_linked_parent(workspace, name):
-                _mark_if_unchanged(code / name, target)
+                _renew_if_unchanged(code / name, target)
             continue
         if link := _find_linked_parent(workspace, name):
             raise OperatorError(f"task.files: the working directory can't have {name}, because {link} is a link")
 
         workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
         target.parent.mkdir(parents=True, exist_ok=True)
-        _copy(code / name, target)
+        _provide(code / name, target)
 
 
-def _mark_if_unchanged(source: Path, copy: Path) -> None:
-    """Give an identical copy its original's modification time again, which it loses in a backup."""
+def _renew_if_unchanged(source: Path, copy: Path) -> None:
+    """Replace an identical copy. One from a backup takes space of its own, and has lost its modification time."""
     if not copy.is_symlink() and filecmp.cmp(source, copy):
-        original = source.stat()
-        os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
+        _provide(source, copy)
+
+
+def _provide(source: Path, target: Path) -> None:
+    is_shared = source.stat().st_nlink > 1  # the bundle's own files are not, and get no copy-on-write
+    if is_shared:
+        _link_or_copy(source, target)
+    else:
+        _copy(source, target)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    try:
+        with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
+            link = Path(staging, target.name)
+            os.link(source, link)
+            link.rename(target)
+    except OSError:  # another file system
+        _copy(source, target)
+
+
+def _copy_mode(original: Path) -> int:
+    is_tool = original.stat().st_mode & stat.S_IXUSR
+    return 0o700 if is_tool else 0o600
 
 
 def _copy(source: Path, target: Path) -> None:
@@ -75,8 +135,7 @@ def _copy(source: Path, target: Path) -> None:
     with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
         copy = Path(staging, target.name)
         shutil.copyfile(source, copy)
-        if original.st_mode & stat.S_IXUSR:  # a pinned tool
-            copy.chmod(copy.stat().st_mode | stat.S_IXUSR)
+        copy.chmod(_copy_mode(source))
         os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
         copy.rename(target)
 

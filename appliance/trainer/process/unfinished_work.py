@@ -17,6 +17,8 @@ from appliance.site.work_orders import IdlePolicy, WorkOrder
 from appliance.system.checksummed import Absent
 from appliance.system.files import remove_durably, state_errors
 from appliance.system.own_files import find_own_files
+from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
+from appliance.trainer.loading.working_copies import PINNED_COPY_PREFIX
 from appliance.trainer.loading.workspace import CHECKPOINT_DIR, KEPT_STATE_PREFIX
 from appliance.trainer.programs.study_state import info_decoder
 from appliance.trainer.training.checkpoint import CheckpointHeader, CheckpointStore, TrainingId
@@ -116,6 +118,7 @@ class CheckpointPruner:
     def __init__(self, trainer_dir: Path, grace_s: float) -> None:
         """``grace_s`` is how long a study must be missing from the node's list, which lags after a restore."""
         self._directory = trainer_dir / CHECKPOINT_DIR
+        self._scratch_parent = trainer_dir / SCRATCH_DIR
         self._grace_s = grace_s
         self._missing_since: dict[Path, float] = {}
 
@@ -123,6 +126,7 @@ class CheckpointPruner:
         """Raises OperatorError."""
         paths = find_own_files(self._directory, _FILE_NAME)
         paths += self._directory.glob(KEPT_STATE_PREFIX + "[0-9a-f]" * 64)
+        paths += self._scratch_parent.glob(PINNED_COPY_PREFIX + "[0-9a-f]" * 64)
         if not paths:
             return
         info = info_decoder.decode(site.ask("GET", "/v1/site"))

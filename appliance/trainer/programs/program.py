@@ -18,9 +18,11 @@ from appliance.system.files import state_errors
 from appliance.system.terminal import STDERR, STDIN
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
+from appliance.trainer.loading.working_copies import pinned_copy_path
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap, site_customization
 from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
+from appliance.trainer.programs.copy_on_write import describe_shared_files
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL, find_descendants
 from appliance.trainer.programs.echo import Echo
 from appliance.trainer.programs.environment import program_environment
@@ -61,6 +63,7 @@ class Program:
         self._log: OutputLog | None = None
         self._directory = ScratchDirectory(bundle, study.task, site.code_dir, parent)
         self._code = self._directory.code
+        self._pinned_copy = pinned_copy_path(parent, study)
         self.scratch = self._directory.temporary
 
     @property
@@ -113,7 +116,10 @@ class Program:
         with state_errors("write", workspace):
             remove_former_links(workspace, links)
             remove_hidden_copies(self._bundle, workspace, links)
-        self._directory.set_workspace(workspace, reserved=links)
+        self._directory.set_workspace(workspace, reserved=links, pinned_copy=self._pinned_copy)
+        with state_errors("read", self._code):
+            shared_files = describe_shared_files(self._code / name for name in self.study.task.files)
+        environment[site_customization.SHARED_FILES_VARIABLE] = shared_files
         self._link_packages()
 
         uses_terminal = stdin == STDIN

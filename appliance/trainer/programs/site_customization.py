@@ -12,6 +12,8 @@ import sys
 
 STACK_SIGNAL = signal.SIGRTMIN + 1
 """Makes a process print the stacks of its threads. A forked worker inherits the handler."""
+SHARED_FILES_VARIABLE = "P2PFL_SHARED_FILES"
+"""Identifies the pinned files that a program must copy before it writes to them."""
 
 
 def _run_hidden_module() -> None:
@@ -30,4 +32,8 @@ if __name__ == "sitecustomize":
         from appliance.trainer.vision import declare_operators
 
         declare_operators()
+        if os.environ.get(SHARED_FILES_VARIABLE):
+            from appliance.trainer.programs.copy_on_write import install_hooks
+
+            install_hooks(os.environ[SHARED_FILES_VARIABLE])
     _run_hidden_module()

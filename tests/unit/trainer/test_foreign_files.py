@@ -33,6 +33,7 @@ def test_pruner_removes_only_the_checkpoints_of_studies_that_have_ended(tmp_path
     digests = {name: f"{number:064x}" for number, name in enumerate(names)}
     own = create(tmp_path / "checkpoint", *(f"study-{digest}" for digest in digests.values()))
     kept = create(tmp_path / "checkpoint", *(f"kept-{digest}/run/round-1" for digest in digests.values()))
+    copies = create(tmp_path / "unpacked-bundles", *(f"pinned-{digest}/model.pt" for digest in digests.values()))
     foreign = create(tmp_path / "checkpoint", "private-1.pt", "kept-1/round-1")
     states = {"open": "open", "paused": "paused", "finished": "finished", "refused": "open"}
     site = SimpleNamespace(ask=lambda *_: msgspec.json.encode(SiteInfo(studies=states, refused=("refused",))))
@@ -42,6 +43,7 @@ def test_pruner_removes_only_the_checkpoints_of_studies_that_have_ended(tmp_path
     pruner.prune(site, policy, now=0)
     assert [path.exists() for path in own] == [True, True, False, False, True]
     assert [path.exists() for path in kept] == [True, True, False, False, True]
+    assert [path.exists() for path in copies] == [True, True, False, False, True]
     pruner.prune(site, policy, now=60)
     assert (count_existing(own), count_existing(kept), count_existing(foreign)) == (2, 2, 2)
 

@@ -33,7 +33,7 @@ def test_file_that_the_program_overwrites_is_its_output_and_the_other_copies_are
         assert (workspace / "base/deep/config.yaml").read_text() == "bundled"
         (workspace / "model.pt").write_text("trained")
         scratch.close()
-        assert [path.name for path in workspace.iterdir()] == ["model.pt"]
+        assert [path.name for path in workspace.glob("[!.]*")] == ["model.pt"]
     assert (tmp_path / "model.pt").read_text() == "pinned"
 
 
@@ -90,4 +90,64 @@ def test_copy_of_a_pinned_tool_stays_executable(unpack, tmp_path):
     scratch.set_workspace(tmp_path / "workspace")
     assert os.access(tmp_path / "workspace/model.pt", os.X_OK)
     assert not os.access(tmp_path / "workspace/base/deep/weights.pt", os.X_OK)
+    scratch.close()
+
+
+def start(unpack, tmp_path):
+    scratch = unpack()
+    scratch.set_workspace(tmp_path / "workspace", pinned_copy=tmp_path / "copy")
+    return scratch
+
+
+def inodes(*directories):
+    return {(directory / "model.pt").stat().st_ino for directory in directories}
+
+
+def test_every_start_uses_the_one_copy_of_the_study(unpack, tmp_path):
+    start(unpack, tmp_path).close()
+    with (tmp_path / "copy/model.pt").open() as first:  # open, so that no other file gets its inode
+        scratch = start(unpack, tmp_path)
+        assert inodes(scratch.code, tmp_path / "workspace") == {os.fstat(first.fileno()).st_ino} != inodes(tmp_path)
+    scratch.close()
+    assert not list((tmp_path / "workspace").iterdir())
+
+
+def test_copy_from_a_backup_is_replaced_by_a_link(unpack, tmp_path):
+    (tmp_path / "workspace").mkdir()
+    (tmp_path / "workspace/model.pt").write_text("pinned")
+    scratch = start(unpack, tmp_path)
+    assert len(inodes(scratch.code, tmp_path / "workspace", tmp_path / "copy")) == 1
+    scratch.close()
+
+
+def test_copy_that_has_changed_with_its_size_and_time_is_made_again(unpack, tmp_path):
+    start(unpack, tmp_path).close()
+    copy = tmp_path / "copy/model.pt"
+    before = copy.stat()
+    copy.write_text("PINNED")
+    os.utime(copy, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    scratch = start(unpack, tmp_path)
+    assert (scratch.code / "model.pt").read_text() == "pinned"
+    scratch.close()
+
+
+def test_write_without_copy_on_write_stays_output_and_the_next_start_has_the_original(unpack, tmp_path):
+    scratch = start(unpack, tmp_path)
+    (tmp_path / "workspace/model.pt").write_text("trained")
+    scratch.close()
+
+    scratch = start(unpack, tmp_path)
+    assert (scratch.code / "model.pt").read_text() == (tmp_path / "model.pt").read_text() == "pinned"
+    scratch.close()
+    assert {path.name: path.read_text() for path in tmp_path.glob("workspace/*.pt")} == {"model.pt": "trained"}
+
+
+def test_file_system_without_hard_links_gets_copies(unpack, tmp_path, monkeypatch):
+    def link(*_, **__):
+        raise PermissionError
+
+    monkeypatch.setattr(os, "link", link)
+    scratch = start(unpack, tmp_path)
+    assert (tmp_path / "workspace/model.pt").read_text() == (scratch.code / "model.pt").read_text() == "pinned"
     scratch.close()

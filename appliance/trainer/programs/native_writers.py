@@ -1,0 +1,53 @@
+"""An import hook for the libraries that save a file without Python's ``open``."""
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_NATIVE_WRITERS = {
+    "torch.serialization": ("save", "f"),
+    "safetensors.numpy": ("save_file", "filename"),
+    "safetensors.torch": ("save_file", "filename"),
+}
+"""By module: a function that writes without Python's ``open``, and its parameter with the path."""
+
+
+class NativeWriterHook:
+    """In ``sys.meta_path``, it makes these functions write to what ``locate`` returns for their path or file object."""
+
+    def __init__(self, locate: Callable[[Any], Any]) -> None:
+        self._locate = locate
+
+    def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> ModuleSpec | None:
+        """Wrap a native writer as soon as its module has run."""
+        if name not in _NATIVE_WRITERS:
+            return None
+
+        later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]  # one of them may be such a hook too
+        specs = (finder.find_spec(name, path) for finder in later_finders)
+        spec = next(filter(None, specs), None)
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_wrap(module: ModuleType) -> None:
+            execute(module)
+            function_name, parameter = _NATIVE_WRITERS[name]
+            write = getattr(module, function_name)
+            setattr(module, function_name, self._wrap(write, parameter))
+
+        spec.loader.exec_module = execute_and_wrap  # type: ignore[method-assign]  # only this module's loader
+        return spec
+
+    def _wrap(self, write: Callable[..., Any], parameter: str) -> Callable[..., Any]:
+        @functools.wraps(write)
+        def wrapper(*arguments: Any, **options: Any) -> Any:
+            call = inspect.signature(write).bind(*arguments, **options)
+            call.arguments[parameter] = self._locate(call.arguments[parameter])
+            return write(*call.args, **call.kwargs)
+
+        return wrapper
