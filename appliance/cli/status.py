@@ -19,8 +19,9 @@ from rich.text import Text
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
-from appliance.common.errors import OperatorError
+from appliance.common.errors import DiskFullError, OperatorError
 from appliance.common.problems import STATUS_COMMAND
+from appliance.common.problems.cluster import LOW_DISK
 from appliance.config.config import load
 from appliance.node.status.formatting import (
     describe_command,
@@ -65,11 +66,32 @@ def status(file: Path, *, as_json: bool, watch: bool) -> None:
             _watch(api)
         return
     else:
-        state = api.status()
-        console().print(render(state))
+        state = _print_status(api, file)
 
     exit_code = 0 if state.ready else _NO_LEADER_EXIT_CODE
     raise SystemExit(exit_code)
+
+
+def _print_status(api: NodeApi, file: Path) -> Status:
+    """Print the status. If this site's disk is full, add the trainer's files, which the node can't read."""
+    try:
+        state = api.status()
+    except OperatorError as error:
+        if DiskFullError.PHRASE in str(error):  # the node is waiting for space
+            _print_trainer_files(file)
+        raise
+
+    console().print(render(state))
+    own_problems = [problem for problem in state.problems if problem.node == state.node]
+    if any(problem.kind == LOW_DISK.kind or DiskFullError.PHRASE in problem.what for problem in own_problems):
+        _print_trainer_files(file)
+    return state
+
+
+def _print_trainer_files(file: Path) -> None:
+    from appliance.cli.study.files import print_remaining_files  # noqa: PLC0415 - status must start quickly
+
+    print_remaining_files(file)
 
 
 def _watch(api: NodeApi) -> None:

@@ -157,7 +157,8 @@ def require_space(directory: Path, size: int) -> None:
         lacking = format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
             f"can't write in {directory}: {DiskFullError.PHRASE} ({needed} needed, {lacking} more than is free); "
-            "free some space, or retain fewer models (models.keep, models.hourly, models.daily)"
+            "free some space (see p2pfl-node study files), or retain fewer models (models.keep, models.hourly, "
+            "models.daily)"
         )
 
 

@@ -17,6 +17,7 @@ from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
+from appliance.cli.study.files import files, print_remaining_files
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
 from appliance.cli.study.prepare import prepare, prune
@@ -66,14 +67,14 @@ name_argument = click.argument("name")
 
 @click.group(
     cls=Group,
-    commands=[approve, code, metrics, new, prepare, prune, refuse, result, show, wait],
+    commands=[approve, code, files, metrics, new, prepare, prune, refuse, result, show, wait],
     short_help="Start, approve, inspect and control studies.",
     sections=[
         Section(title="Write and start a study (analysts)", names=["new", "propose", "start"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
         Section(title="Install what a study needs (administrators)", names=["prepare", "prune"]),
         Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics"]),
-        Section(title="Interrupt or remove a study", names=["pause", "resume", "end-wait", "stop", "delete"]),
+        Section(title="Interrupt or remove a study", names=["pause", "resume", "end-wait", "stop", "delete", "files"]),
     ],
 )
 def study() -> None:
@@ -343,7 +344,9 @@ def delete(file: Path, name: str, *, yes: bool) -> None:
     In a consortium, each other site archives the best model and the evidence until its own operator deletes them.
     """
     api = NodeApi(load(file).state)
-    views = [details.view for details in api.studies(archived=True, proposed=True, name=name)]
+    studies = api.studies(archived=True, proposed=True, name=name)
+    views = [details.view for details in studies]
+    has_code = any(details.study.task.code_digest for details in studies if details.view.name == name)
     proposed = [view.name for view in views if view.proposal]
     if name in proposed:
         if not yes:
@@ -358,6 +361,8 @@ def delete(file: Path, name: str, *, yes: bool) -> None:
             click.confirm("This removes the archived model and evidence from this site. Continue?", abort=True)
         api.remove_archived(name)
         click.echo(f"the archived study {name} is removed from this site")
+        if has_code:
+            print_remaining_files(file, study=name.partition("@")[0])
         return
 
     if "@" in name:
@@ -372,3 +377,6 @@ def delete(file: Path, name: str, *, yes: bool) -> None:
 
     api.submit_request(SetStudyState(study=name, to="delete"))
     click.echo(f"the study {name} is deleted")
+    if has_code:
+        click.echo("Each site keeps what the study's code has written there.")
+        print_remaining_files(file, study=name)

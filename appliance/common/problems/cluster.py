@@ -44,6 +44,7 @@ FEW_RELAYS = Problem(
 
 # --- missing sites ----------------------------------------------------------------------------------------------------
 
+_STUDY_FILES_HINT = "p2pfl-node study files shows the sizes of its workspaces and caches, and removes them."
 _MISSING = "{node} is missing: {reason}."
 SITE_DOWN = Problem(
     kind="site-down",
@@ -92,7 +93,7 @@ ABSENCES: dict[SiteAbsence | None, Problem] = {
     "disk": Problem(
         kind="site-disk",
         message=_MISSING,
-        remedy="Free up disk space on {node}. It resumes automatically.",
+        remedy=f"Free up disk space on {{node}}. It resumes automatically. {_STUDY_FILES_HINT}",
         command="df -h",
         service_command="df -h /var/lib/p2pfl-node",
     ),
@@ -151,7 +152,7 @@ BUDGET_BLOCKS_STUDY = ABSENCES["privacy"]._replace(
 LOW_DISK = ABSENCES["disk"]._replace(
     kind="low-disk",
     message="The disk of {node} has only {megabytes} MB left.",
-    remedy="Free up disk space on {node} before it runs out.",
+    remedy=f"Free up disk space on {{node}} before it runs out. {_STUDY_FILES_HINT}",
 )
 OTHER_CLUSTER_NAME = Problem(
     kind="cluster-name",

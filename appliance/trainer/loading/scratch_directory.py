@@ -4,6 +4,7 @@ A manifest shows that the trainer has created the directory, and lists what it h
 shows that the directory is in use, because several task processes may share one state directory.
 """
 
+import contextlib
 import fcntl
 import hashlib
 import logging
@@ -146,6 +147,28 @@ def remove_abandoned(parent: Path) -> None:
                     shutil.rmtree(path.parent, ignore_errors=True)
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             log.debug("%s is in use, or has no valid manifest: %s", path.parent, error)
+
+
+def is_workspace_in_use(parent: Path, workspace: Path) -> bool:
+    """Return whether code from a scratch directory in ``parent`` runs in this workspace, or below it."""
+    for path in parent.glob(f"run-*/{_MANIFEST_FILE}"):
+        with contextlib.suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError):
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # the caller may be root
+            with os.fdopen(fd, "rb") as file:
+                if not _is_locked(fd):
+                    continue
+                manifest = _manifest_decoder.decode(file.read() or b"")
+            if (path.parent / manifest.workspace).resolve().is_relative_to(workspace.resolve()):
+                return True
+    return False
+
+
+def _is_locked(fd: int) -> bool:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
 
 
 def _save_output(scratch: Path, manifest: _Manifest) -> bool:
