@@ -31,6 +31,7 @@ from appliance.trainer.programs.environment import task_environment
 from appliance.trainer.programs.links import find_missing_targets
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.package_versions import describe_differences
+from appliance.trainer.programs.probe import listing_packages
 from appliance.trainer.tabular.cohort_values import IdentifierError
 
 
@@ -96,8 +97,9 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
     if conflict := find_budget_conflict(study, config.data):
         obstacles.append(Obstacle(PrivacyError(conflict), "privacy-budget"))
 
-    for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
-        obstacles.append(Obstacle(error, "missing-software"))
+    with listing_packages(request.libraries):
+        for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
+            obstacles.append(Obstacle(error, "missing-software"))
     is_recorded = bool(study.task.requirements) and not task_type(study.task).is_started_by_site
     if request.bundle is None and not is_recorded:
         return Assessment(obstacles)
@@ -105,7 +107,8 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
     python = ""  # a task is checked in its own interpreter
     if task_type(study.task).runs_program:
         python = study_python(config, study)
-    packages = find_missing_packages(python, study.task, request.bundle, config.data.get(study.task.data))
+    data = config.data.get(study.task.data)
+    packages = find_missing_packages(python, study.task, request.bundle, data, request.libraries)
     for text in packages.errors:
         obstacles.append(Obstacle(OperatorError(f"this site lacks {text}"), "missing-software"))
     other_versions = describe_differences(study.task, packages.versions)

@@ -57,7 +57,10 @@ class StudyStart(Struct, frozen=True, kw_only=True):
 
 
 class ReadinessRequest(Struct, frozen=True, kw_only=True):
-    """A study and a site. ``trainer_dir`` is only read. Without ``base``, a new model stands in for ``initial``."""
+    """A study and a site. ``trainer_dir`` is only read. Without ``base``, a new model stands in for ``initial``.
+
+    ``libraries`` is the directory of a prepared environment's packages, for a review, which must run none of them.
+    """
 
     study: Study
     bundle: Bundle | None
@@ -65,3 +68,4 @@ class ReadinessRequest(Struct, frozen=True, kw_only=True):
     trainer_dir: Path
     start: StudyStart
     base: BaseModel | None = None
+    libraries: str = ""

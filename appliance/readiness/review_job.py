@@ -10,6 +10,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget, find_budget_conflict
 from appliance.jobs.job import Caller, Job
+from appliance.jobs.site_python import default_python
 from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
@@ -17,6 +18,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.site.work_orders import is_charged_to_ledger
+from appliance.study_setup.prepared_environment import find_environment
 from appliance.system.log_levels import errors_only
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine
@@ -111,8 +113,14 @@ class ReviewJob(Job[Readiness], frozen=True):
         from appliance.readiness.assessment import Assessment, Obstacle, assess_readiness
 
         config = self.config
+        environment = find_environment(config, self.study.task, default_python(config))
         request = ReadinessRequest(
-            study=self.study, bundle=self.bundle, config=config, trainer_dir=trainer_dir(config), start=self.start
+            study=self.study,
+            bundle=self.bundle,
+            config=config,
+            trainer_dir=trainer_dir(config),
+            start=self.start,
+            libraries="" if environment is None else str(environment.libraries),
         )
         depth = Depth.TABLE if self.study.includes(config.node) else Depth.SETTINGS
         try:

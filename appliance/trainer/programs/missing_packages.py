@@ -51,7 +51,7 @@ def run_probe(python: str, data: Data, request: object, *options: str) -> bytes:
 
 
 def find_missing_packages(
-    python: str, task: TaskSettings, bundle: Bundle | None, data: Data | None = None
+    python: str, task: TaskSettings, bundle: Bundle | None, data: Data | None = None, libraries: str = ""
 ) -> MissingPackages:
     """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs."""
     python = python or sys.executable
@@ -61,7 +61,9 @@ def find_missing_packages(
     packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
     files = {} if bundle is None else dict(bundle.files)
     recorded = [requirement.name for requirement in recorded_requirements(task)]
-    request = probe.Request(files=files, modules=list(modules), packages=packages, recorded=recorded)
+    request = probe.Request(
+        files=files, modules=list(modules), packages=packages, recorded=recorded, libraries=libraries
+    )
     key = f"data.{task.data}.python" if data.python else "trainer.python"
 
     try:

@@ -6,6 +6,7 @@ reads a list of modules instead, and prints their ``Distributions``.
 
 import ast
 import contextlib
+import importlib.machinery
 import importlib.metadata
 import importlib.util
 import json
@@ -13,8 +14,8 @@ import math
 import operator
 import re
 import sys
-from collections.abc import Iterator, Mapping
-from typing import NamedTuple, TypedDict
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple, TypedDict
 
 _MAX_REQUIREMENT_LENGTH = 200
 NOT_INSTALLED = "not installed"
@@ -31,12 +32,14 @@ class Request(TypedDict):
         modules: the modules that must be importable.
         packages: the required version of each package.
         recorded: the names of further packages, whose versions the response has.
+        libraries: the argument of ``listing_packages``.
     """
 
     files: dict[str, str]
     modules: list[str]
     packages: Mapping[str, str]
     recorded: list[str]
+    libraries: str
 
 
 class Response(TypedDict):
@@ -122,6 +125,35 @@ def satisfies(installed: str, wanted: str) -> bool:
         return all(_meets_clause(version, relation, text) for relation, text in clauses)
     except ValueError:
         return False
+
+
+class _PackageListing(importlib.metadata.DistributionFinder):
+    """Finds the modules and distributions of a directory. Its modules have no loader, so none can be imported."""
+
+    def __init__(self, directory: str) -> None:
+        self._path = [directory]
+
+    def find_spec(self, name: str, path: object, _: object = None) -> importlib.machinery.ModuleSpec | None:
+        if path is not None or name in sys.stdlib_module_names:
+            return None
+        if importlib.machinery.PathFinder.find_spec(name, self._path) is None:
+            return None
+        return importlib.machinery.ModuleSpec(name, loader=None)
+
+    def find_distributions(self, context: Any = None) -> Iterable[importlib.metadata.Distribution]:
+        narrowed = self.Context(name=context.name, path=self._path)
+        return importlib.machinery.PathFinder.find_distributions(narrowed)
+
+
+@contextlib.contextmanager
+def listing_packages(libraries: str) -> Iterator[None]:
+    """Count the packages of a prepared environment as installed, without running any. "" stands for none."""
+    with contextlib.ExitStack() as stack:
+        if libraries:
+            listing = _PackageListing(libraries)
+            sys.meta_path.insert(0, listing)
+            stack.callback(sys.meta_path.remove, listing)
+        yield
 
 
 def installed_version(package: str) -> str:
@@ -257,6 +289,12 @@ def main() -> None:
         return
 
     request: Request = json.load(sys.stdin)
+    with listing_packages(request["libraries"]):
+        response = _respond(request)
+    json.dump(response, sys.stdout)
+
+
+def _respond(request: Request) -> Response:
     errors: list[str] = []
     warnings: list[str] = []
 
@@ -271,7 +309,7 @@ def main() -> None:
         warnings += _find_unmet_dependencies(request["files"].get("pyproject.toml", ""))
 
     versions = {name: installed_version(name) for name in request["recorded"]}
-    json.dump(Response(errors=errors, warnings=warnings, versions=versions), sys.stdout)
+    return Response(errors=errors, warnings=warnings, versions=versions)
 
 
 if __name__ == "__main__":
