@@ -53,15 +53,18 @@ def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) 
     directory = find_files_directory(study, study_file.parent)
     if directory is not None and configs:
         text = (
-            f"this run reads the pinned files from {directory}. The trainer does not, so install them after the "
-            f"approval, with p2pfl-node study prepare {study.name} --weights {directory}"
+            f"this run reads the pinned files from {directory}. The trainer does not, so install them "
+            f"with p2pfl-node study prepare {study.name} --weights {directory}"
         )
         click.echo(format_warning(text), err=True)
     return directory
 
 
 def _has_own_files(config: Config, task: TaskSettings) -> bool:
-    """Return whether a site has any of a task's pinned files. The run verifies them."""
+    """Return whether a site names a directory for pinned files, or has any of a task's. The run verifies them."""
+    if config.studies.code is not None:
+        return True
+
     directory = site_code_directory(config, task)
     if directory is None:
         return False

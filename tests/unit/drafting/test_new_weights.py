@@ -87,7 +87,7 @@ def test_script_finds_the_files_in_check_and_simulate_and_leaves_them_unchanged(
 
     output = run("check", "s.toml", *CONFIG)
     assert "loss 0.25 " in output
-    assert ("studies.code" in output) == (code is None)
+    assert ("--weights" in output) == (code is None)
     new("--from", "s.toml", *CONFIG, name="copy")
     assert "0.2500" in run("simulate", "copy.toml", "--sites", "3", "--rounds", "1")
     assert Path("src/model/start.txt").read_text() == Path("s.files/model/start.txt").read_text() == "0.125"
