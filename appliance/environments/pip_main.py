@@ -24,7 +24,7 @@ def _describe() -> None:
     versions: dict[str, str] = {}
     libraries = set()
     for distribution in importlib.metadata.distributions():
-        name = distribution.metadata.get("Name")
+        name = distribution.name
         if name:
             versions.setdefault(name, distribution.version)
             libraries.add(str(distribution.locate_file("")))
@@ -62,13 +62,14 @@ def _forbid_processes(event: str, _: tuple[object, ...]) -> None:
 def _forbid_urls() -> None:
     """Despite --only-binary and --no-index, pip fetches a wheel's ``Requires-Dist: NAME @ URL``. No option stops it."""
     requirement_class = importlib.import_module("pip._internal.req.req_install").InstallRequirement
+    error_class = importlib.import_module("pip._internal.exceptions").InstallationError
     initialize = requirement_class.__init__
 
     def initialize_without_url(self: object, req: Any, *arguments: object, **keywords: object) -> None:
         if req is None:
-            sys.exit("a requirement names a file, and no package")
+            raise error_class("a requirement names a file, and no package")
         if req.url:
-            sys.exit(f"a package requires {req.name} from a URL, which is never fetched")
+            raise error_class(f"a package requires {req.name} from a URL, which is never fetched")
         initialize(self, req, *arguments, **keywords)
 
     requirement_class.__init__ = initialize_without_url

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
@@ -24,6 +24,7 @@ PIP_TIMEOUT_S = 3600.0
 _MAX_ERROR_LINES = 20
 _MAX_LINE_LENGTH = 400
 _URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|\?[^\s'\"]+")
+_PROGRESS_LINE = re.compile(r"\s*(Requirement already|Collecting|Processing|Downloading|Using cached|INFO:)")
 _PIP_OPTIONS = ("--only-binary=:all:", "--no-input", "--disable-pip-version-check", "--progress-bar=off")
 
 
@@ -110,10 +111,10 @@ class Pip:
         """Return the wheels that the interpreter lacks. The packages in ``kept`` stay at these versions."""
         self._provide_wheels(exclude=kept)
         constraints = self._write("constraints.txt", [f"{name}=={version}" for name, version in kept.items()])
-        options = ["--dry-run", "--quiet", "--report=-", f"--constraint={constraints}"]
-        output = self._install(*options, "--", *requirements)
+        report_file = self._work / "report.json"
+        self._install("--dry-run", f"--report={report_file}", f"--constraint={constraints}", "--", *requirements)
         try:
-            report = msgspec.json.decode(output[output.find(b"{") :], type=_Report)
+            report = msgspec.json.decode(report_file.read_bytes(), type=_Report)
         except msgspec.MsgspecError as error:
             raise OperatorError(f"pip has chosen something other than a wheel from the index: {error}") from None
 
@@ -154,8 +155,8 @@ class Pip:
         path.chmod(0o644)
         return path
 
-    def _install(self, *arguments: str) -> bytes:
-        return self._run("install", *_PIP_OPTIONS, *arguments, failure="pip can't install the packages")
+    def _install(self, *arguments: str) -> None:
+        self._run("install", *_PIP_OPTIONS, *arguments, failure="pip can't install the packages")
 
     def _variables(self) -> dict[str, str]:
         work = str(self._work)
@@ -165,8 +166,9 @@ class Pip:
         return variables | {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": self._wheels.as_uri()}
 
     def _run(self, *arguments: str, failure: str) -> bytes:
-        user = self._user
-        if user is not None:
+        identity: dict[str, Any] = {}
+        if user := self._user:
+            identity = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
             failure += f" (as the user {user.pw_name})"
 
         read_fd, write_fd = os.pipe()
@@ -175,15 +177,13 @@ class Pip:
                 [self._python, "-I", pip_main.__file__, *arguments],
                 cwd=self._work,
                 env=self._variables(),
-                user=user and user.pw_uid,
-                group=user and user.pw_gid,
-                extra_groups=user and [],
                 umask=0o022,
                 stdin=read_fd,
                 capture_output=True,
                 start_new_session=True,  # without the administrator's terminal
                 timeout=PIP_TIMEOUT_S,
                 check=False,
+                **identity,
             )
         except subprocess.TimeoutExpired:
             raise OperatorError(f"{failure}: it took more than {PIP_TIMEOUT_S / 60:g} minutes") from None
@@ -212,6 +212,8 @@ def _read_candidate(candidate: _Candidate) -> InstalledPackage:
 
 def _last_lines(output: bytes) -> str:
     text = _URL_SECRETS.sub("", output.decode(errors="replace"))
-    lines = [line for line in text.splitlines() if line.strip()]
+    lines = [line for line in text.splitlines() if line.strip() and not _PROGRESS_LINE.match(line)]
+    if "(constraint)" in text:
+        lines.append("The constraint is this site's own version, which is never replaced.")
     indented = [f"  {line[:_MAX_LINE_LENGTH]}" for line in lines[-_MAX_ERROR_LINES:]]
     return escape_lines("\n".join(indented))

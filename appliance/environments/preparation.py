@@ -59,7 +59,7 @@ def prepare_study(config: Config, study: Study, source: PackageSource, weights: 
     prepared = prepared_directory(config).absolute()
     directory = environment_directory(config, study.task, default_python(config))
     with _locked_staging(prepared) as staging:
-        environment = directory and read_environment(directory)
+        environment = None if directory is None else read_environment(directory)
         is_current = environment is not None and not environment.is_outdated()
         if directory is None or is_current:
             return Preparation(environment, install_weights(study.task, weights, prepared))
