@@ -111,10 +111,11 @@ def remove_unused_weights(tasks: Iterable[TaskSettings], prepared: Path) -> dict
 
 
 def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> _Original:
-    """Return the file of ``sources`` that has this digest, and this name or its end. Raises OperatorError."""
+    """Return the file of ``sources`` that has this digest, trying the end of its name first. Raises OperatorError."""
     parts = Path(name).parts
     endings = [Path(*parts[start:]) for start in range(len(parts))]
     candidates: dict[Path, Path] = {}
+    renamed: dict[Path, Path] = {}  # such as the model.safetensors that a study knows as resnet18.safetensors
     for source in sources:
         if not os.path.exists(source):
             raise OperatorError(f"--weights: {source} does not exist, or can't be read")
@@ -122,8 +123,9 @@ def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> _Origi
             candidates[source] = source
         for root in (source, *sorted(source.glob("snapshots/*"))):  # a model in Hugging Face's cache
             candidates.update({root / ending: source for ending in endings})
+            renamed.update({path: source for path in root.glob("*") if path.suffix == Path(name).suffix})
 
-    for path, source in candidates.items():
+    for path, source in (candidates | renamed).items():
         owner = source.lstat().st_uid or source.stat().st_uid  # root's own link stands for its target
         if _has_digest(path, digest, owner):
             return _Original(path=path, owner=owner)

@@ -74,10 +74,11 @@ def test_links_of_a_hugging_face_snapshot_become_files(tmp_path, config, prepare
     assert read(site_code_directory(config, TASK)) == FILES
 
 
-def test_image_task_gets_a_single_file_of_any_name(tmp_path, config, prepared):
+@pytest.mark.parametrize("given", ["", "model.safetensors"])
+def test_image_task_gets_a_single_file_of_any_name(tmp_path, config, prepared, given):
     task = TaskSettings(IMAGE_TASK, files={"resnet18.safetensors": compute_digest(b"weights")})
     write(tmp_path, {"model.safetensors": b"weights"})
-    install_weights(task, [tmp_path / "model.safetensors"], prepared)
+    install_weights(task, [tmp_path / given], prepared)
     assert read(site_code_directory(config, task)) == {"resnet18.safetensors": b"weights"}
     assert site_code_directory(config, task).stat().st_mode & stat.S_IXOTH  # an analyst's export reads it
 
