@@ -39,6 +39,7 @@ class Draft:
         excluded: the paths in ``source`` that are sites' data, or that ``--exclude`` names.
         outside_advice: how to bundle what the script names outside ``source``; empty if it names nothing there.
         weights: the files that ``--weights`` pins for the study's code, by their names in ``task.files``.
+        lacks_packages: whether this site's interpreter lacks a package that the bundle's study records.
     """
 
     text: str
@@ -53,3 +54,4 @@ class Draft:
     excluded: list[str] = field(default_factory=list)
     weights: dict[str, PinnedFile] = field(default_factory=dict)
     outside_advice: str = ""
+    lacks_packages: bool = False

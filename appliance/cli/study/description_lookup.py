@@ -62,7 +62,7 @@ def substitute_descriptions(
         try:
             return fetch_descriptions(cluster, study, dataset, sites), reason
         except OperatorError as error:
-            raise OperatorError(f"{reason}, and {error}. To draft from the rows, run this command with sudo") from None
+            raise OperatorError(f"{reason}, and {error}. Only an administrator can draft from the rows") from None
 
     if given and os.path.exists(given_path(given, "table")):
         return None

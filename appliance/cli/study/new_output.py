@@ -68,10 +68,15 @@ def review_and_write(
         raise OperatorError(f"nothing was written; to copy no values, {remedy}")
 
     _write_draft(draft, study, out, is_interactive=is_interactive)
+    lacks_files = False
     if draft.weights:
-        _write_weights(draft, study, out, site)
-    _print_files_advice(draft, study, out)
-    _print_next_steps(study, out, site)
+        lacks_files = not _write_weights(draft, study, out, site)
+    _print_site_advice(draft, study, out, site)
+
+    preparation = None
+    if draft.lacks_packages or lacks_files:
+        preparation = _prepare_command(draft, study, out)
+    _print_next_steps(study, out, site, preparation)
 
 
 def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool) -> None:
@@ -88,8 +93,8 @@ def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool)
         _write(path, content)
 
 
-def _write_weights(draft: Draft, study: Study, out: Path, site: LocalSite) -> None:
-    """Give this site's ``studies.code`` the pinned files if that is possible, and collect them for the other sites."""
+def _write_weights(draft: Draft, study: Study, out: Path, site: LocalSite) -> bool:
+    """Collect the pinned files for the other sites. Return whether this site's ``studies.code`` has got them too."""
     code_dir = site.config.studies.code if site.config else None
     if code_dir is None and not study.task.bundle:
         code_dir = Path()  # the task's module is here too
@@ -99,24 +104,50 @@ def _write_weights(draft: Draft, study: Study, out: Path, site: LocalSite) -> No
         try:
             install_weights(draft.weights, code_dir)
         except OperatorError as error:
-            text = f"this site can't train until {code_dir} has the pinned files: {error}."
-            click.echo(format_warning(escape_unprintable(text)), err=True)
+            if not study.task.bundle:  # otherwise study prepare installs them
+                text = f"this site can't train until {code_dir} has the pinned files: {error}."
+                click.echo(format_warning(escape_unprintable(text)), err=True)
         else:
             installed = code_dir
             click.echo(f"This site has the pinned files in {code_dir.resolve()}.")
     write_files_directory(out.with_suffix(FILES_SUFFIX), draft.weights, installed)
+    return installed is not None
 
 
-def _print_files_advice(draft: Draft, study: Study, out: Path) -> None:
-    """Say where the other sites must put the files that the study's code loads."""
+def _files_directory(draft: Draft, study: Study, out: Path) -> str:
+    """Return the directory with the files that the study's code loads, quoted for a shell; empty if it has none."""
     directory = find_files_directory(study, out.parent)
     if draft.weights:
         directory = out.with_suffix(FILES_SUFFIX)
-    if directory is None:
-        return
+    return "" if directory is None else shlex.quote(directory.name)
 
-    click.echo("Each other site needs the pinned files in the directory studies.code:")
-    click.echo(f"  cp -RL {shlex.quote(directory.name)}/* DIRECTORY  # or scp -r, or rsync -rL")
+
+def _prepare_command(draft: Draft, study: Study, out: Path) -> str | None:
+    """Return the arguments that install a bundle's packages and pinned files; None if it needs neither."""
+    directory = _files_directory(draft, study, out)
+    has_packages = bool(study.task.requirements or study.task.packages)
+    if not study.task.bundle or not (directory or has_packages):
+        return None
+    if directory:
+        return f"study prepare {study.name} --weights {directory}"
+    return f"study prepare {study.name}"
+
+
+def _print_site_advice(draft: Draft, study: Study, out: Path, site: LocalSite) -> None:
+    """Say how the sites get the packages and the files that the study's code loads."""
+    directory = _files_directory(draft, study, out)
+    preparation = _prepare_command(draft, study, out)
+    if _is_analyst(site):
+        if directory:
+            click.echo(wrap(f"Give {directory} to each site's administrator, who installs the pinned files."))
+        if draft.lacks_packages:
+            click.echo("This site lacks some of the packages. Its administrator can install them.")
+    elif preparation:
+        click.echo("Each site that lacks the study's packages or pinned files installs them with:")
+        click.echo(f"  p2pfl-node {preparation}")
+    elif directory:
+        click.echo("Each other site needs the pinned files in the directory studies.code:")
+        click.echo(f"  cp -RL {directory}/* DIRECTORY  # or scp -r, or rsync -rL")
 
 
 def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str]:
@@ -138,12 +169,6 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
         warnings.append(
             f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '
             "init --task-folder sets it."
-        )
-
-    if task.bundle and task.files and config.studies.code is None:
-        warnings.append(
-            f'to find the pinned files, {file} needs code = "DIRECTORY" under [studies], and a restart. '
-            "Copy them into that directory."
         )
     return warnings
 
@@ -299,9 +324,15 @@ def _can_approve(study: Study, site: LocalSite) -> bool:
     return os.access(approvals.parent, os.W_OK)
 
 
-def _print_next_steps(study: Study, out: Path, site: LocalSite) -> None:
+def _print_next_steps(study: Study, out: Path, site: LocalSite, preparation: str | None) -> None:
+    """``preparation`` has the arguments of the command that this site needs before it can run the study, if any."""
     heading = f"Wrote {out}. Next:"
     commands = list(_next_commands(study, out, site))
+    if preparation and site.config is not None and not _is_analyst(site):
+        # Only a study that the node knows can be prepared, and its start already runs the code.
+        steps = [f"study propose {out}", preparation, f"study approve {study.name}"]
+        commands = [f"{program_command()} {step}{config_argument()}" for step in steps]
+
     line = f"{heading} {commands[0]}"
     if len(commands) == 1 and len(line) <= WIDTH:
         click.echo(line)

@@ -3,10 +3,8 @@
 import dataclasses
 import os
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.shared.job_terminal import run_job
@@ -14,13 +12,13 @@ from appliance.cli.study.code_options import CodeOptions
 from appliance.common.errors import OperatorError
 from appliance.drafting.distributions_job import DistributionsJob, Installed
 from appliance.drafting.draft import Draft
-from appliance.drafting.imported_modules import Import, find_imports
+from appliance.drafting.imported_modules import find_imports
 from appliance.drafting.packages import count_missing, with_requirements
 from appliance.drafting.requirements_file import read_named_packages
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.site_python import study_python
+from appliance.protocol.requirements import normalize_name, recorded_requirements
 from appliance.protocol.settings import Data
-from appliance.protocol.study import Study
 from appliance.protocol.versioning import REQUIREMENTS_VERSION
 from appliance.study_setup.study_file import parse_study
 from appliance.task_types.registry import task_type
@@ -48,42 +46,39 @@ def record_packages(draft: Draft, out: Path, options: CodeOptions, site: LocalSi
         return dataclasses.replace(draft, report=[*draft.report, ("packages", f"not recorded; that {reason}")])
 
     named = read_named_packages(options.packages, options.requirements)
-    installed = _choose_interpreter(study, imports, options.python, site)
-    return with_requirements(draft, study.task, named, imports, installed)
-
-
-def _choose_interpreter(study: Study, imports: Sequence[Import], given: Path | None, site: LocalSite) -> Installed:
-    """Ask the first interpreter that lacks the fewest imports. Versions from several might not fit together."""
+    modules = sorted({found.module for found in imports})
+    python = sys.executable
     data = Data()
     if site.config is not None:
+        python = study_python(site.config, study)
         data = site.config.data.get(study.task.data, data)
-    modules = sorted({found.module for found in imports})
+    job = DistributionsJob(python=python, data=data, modules=modules)
 
-    candidates = _find_candidates(study, site) if given is None else [str(given)]
-    answers = []
-    for python in candidates:
-        try:
-            answer = run_job(DistributionsJob(python=python, data=data, modules=modules), site)
-        except OperatorError as error:  # a draft needs no trainer
-            answer = Installed(error=str(error))
-        if given is not None and answer.error:
-            raise OperatorError(f"--python: {answer.error}")
+    at_site = _ask(job, site)
+    installed = at_site
+    if options.python is not None:
+        installed = _ask(replace(job, python=str(options.python)), site)
+        if installed.error:
+            raise OperatorError(f"--python: {installed.error}")
+    elif at_site.error or count_missing(imports, at_site):
+        # The best one of them, because versions from several environments might not fit together.
+        answers = [at_site, *(_ask(replace(job, python=other), site) for other in _active_interpreters())]
+        installed = min(answers, key=lambda answer: (bool(answer.error), count_missing(imports, answer)))
 
-        answers.append(replace(answer, python=python))
-        if not answer.error and not count_missing(imports, answer):
-            break
-    return min(answers, key=lambda answer: (bool(answer.error), count_missing(imports, answer)))
+    draft = with_requirements(draft, study.task, named, imports, installed)
+    needed = {requirement.name for requirement in recorded_requirements(parse_study(draft.text, out).task)}
+    lacking = needed.difference(map(normalize_name, at_site.versions))
+    return dataclasses.replace(draft, lacks_packages=draft.bundle is not None and bool(lacking))
 
 
-def _find_candidates(study: Study, site: LocalSite) -> list[str]:
-    """Return the interpreter that runs the study at this site, and then that of the user's active environment."""
-    candidates = [sys.executable]
-    if site.config is not None:
-        # Without packages, no prepared environment is chosen. Its code may run only with the site's consent.
-        task = replace(study.task, requirements=UNSET, packages={})
-        candidates = [study_python(site.config, replace(study, task=task))]
+def _ask(job: DistributionsJob, site: LocalSite) -> Installed:
+    try:
+        return replace(run_job(job, site), python=job.python)
+    except OperatorError as error:  # a draft needs no trainer
+        return Installed(python=job.python, error=str(error))
 
-    for variable in _ACTIVE_ENVIRONMENTS:
-        if prefix := os.environ.get(variable):
-            candidates.append(os.path.join(prefix, "bin", "python"))
-    return list(dict.fromkeys(candidates))
+
+def _active_interpreters() -> list[str]:
+    """Return the interpreters of the user's active environments."""
+    prefixes = filter(None, map(os.environ.get, _ACTIVE_ENVIRONMENTS))
+    return [os.path.join(prefix, "bin", "python") for prefix in prefixes]

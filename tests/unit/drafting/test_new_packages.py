@@ -196,3 +196,14 @@ def test_analyst_is_only_told_to_propose(monkeypatch):
 
     output = new("src/train.py", "--weights", "src/model", *CONFIG)
     assert re.findall(r"p2pfl-node (study \w+|\w+)", output) == ["study propose"]
+    assert "cp -RL" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("package", "steps"), [("pytest", ["check", "start"]), ("absent", ["propose", "prepare", "approve"])]
+)
+def test_next_steps_prepare_a_site_that_lacks_a_package(package, steps):
+    make_cluster()
+    _, _, advice = new("src/train.py", "--package", package, *CONFIG).partition("Next:")
+    assert re.findall(r"p2pfl-node (?:study )?(\w+)", advice) == steps

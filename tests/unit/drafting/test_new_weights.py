@@ -94,14 +94,14 @@ def test_script_finds_the_files_in_check_and_simulate_and_leaves_them_unchanged(
 
 
 @pytest.mark.slow
-def test_site_without_the_same_bytes_is_told_its_directory_and_the_printed_command_fills_it():
+def test_site_without_the_same_bytes_is_told_its_directory_and_may_copy_them_there():
     make_cluster("code")
-    assert "cp -RL s.files/* " in new(*BUNDLE, "--weights", "src/model")
+    assert "study prepare s --weights s.files" in new(*BUNDLE, "--weights", "src/model")
     assert f"{Path('code').absolute()} lacks model/start.txt" in run("check", "s.toml", *CONFIG, status=1)
 
     write({"code/model/start.txt": "other"})
     assert "code/model/start.txt has sha256:" in run("check", "s.toml", *CONFIG, status=1)
-    assert "another file" in new(*BUNDLE, "--weights", "src/model", "--force", *CONFIG)
+    assert "study propose" in new(*BUNDLE, "--weights", "src/model", "--force", *CONFIG)
     assert Path("code/model/start.txt").read_text() == "other"
 
     shutil.rmtree("code/model")

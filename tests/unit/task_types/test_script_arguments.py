@@ -4,6 +4,7 @@ import dataclasses
 import tomllib
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.drafting.from_bundle import draft_from_entry
@@ -37,3 +38,14 @@ def test_arguments_must_be_a_list_of_texts(arguments):
     study = script(arguments=arguments)
     with pytest.raises(OperatorError, match="list of texts"):
         task_type(study.task).validate(study)
+
+
+def test_range_in_packages_is_used_only_when_every_member_knows_it():
+    def with_packages(version):
+        return replace(script(), task=replace(script().task, packages={"peft": version}))
+
+    older = dataclasses.replace(ANY_CLUSTER, protocol=6)
+    validate_start(with_packages("0.22"), older)
+    validate_start(with_packages(">=0.22"), ANY_CLUSTER)
+    with pytest.raises(OperatorError, match="needs protocol 7"):
+        validate_start(with_packages(">=0.22"), older)
