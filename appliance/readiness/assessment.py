@@ -30,7 +30,7 @@ from appliance.trainer.process.dataset_watch import ChangedDuringReadError
 from appliance.trainer.programs.environment import task_environment
 from appliance.trainer.programs.links import find_missing_targets
 from appliance.trainer.programs.missing_packages import find_missing_packages
-from appliance.trainer.programs.package_versions import describe_differences
+from appliance.trainer.programs.package_versions import describe_differences, with_prepare_advice
 from appliance.trainer.programs.probe import listing_packages
 from appliance.trainer.tabular.cohort_values import IdentifierError
 
@@ -74,6 +74,8 @@ def assess_readiness(
         with reading(), task_environment(study, request.config.data):
             run = _run(request, depth)
     except ApplianceError as error:
+        if "ModuleNotFoundError" in str(error):  # a program's exception; a task's has its remedy
+            error.args = (with_prepare_advice(str(error), study),)
         assessment.obstacles.append(Obstacle(error, _find_kind(error)))
         return assessment
 
@@ -99,6 +101,8 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
 
     with listing_packages(request.libraries):
         for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
+            if str(error).startswith("task.packages"):
+                error.args = (with_prepare_advice(str(error), study),)
             obstacles.append(Obstacle(error, "missing-software"))
     is_recorded = bool(study.task.requirements) and not task_type(study.task).is_started_by_site
     if request.bundle is None and not is_recorded:
@@ -109,10 +113,14 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
         python = study_python(config, study)
     data = config.data.get(study.task.data)
     packages = find_missing_packages(python, study.task, request.bundle, data, request.libraries)
-    for text in packages.errors:
-        obstacles.append(Obstacle(OperatorError(f"this site lacks {text}"), "missing-software"))
+    if packages.errors:
+        obstacles.append(Obstacle(OperatorError(packages.describe_errors(study)), "missing-software"))
+
+    doubtful = list(packages.warnings)
+    if doubtful and study.task.requirements:
+        doubtful[-1] = with_prepare_advice(doubtful[-1], study)
     other_versions = describe_differences(study.task, packages.versions)
-    return Assessment(obstacles, doubtful_packages=list(packages.warnings), other_versions=other_versions)
+    return Assessment(obstacles, doubtful_packages=doubtful, other_versions=other_versions)
 
 
 def _find_missing_data(study: Study, config: Config) -> Iterator[str]:

@@ -16,8 +16,9 @@ def describe_import_error(error: ImportError) -> str:
 
 
 def _remedy(module: str) -> str:
-    if not is_packaged_python():
-        return "install it in the Python environment of the trainer"
+    remedy = "install it in the Python environment of the trainer"
     if module in TRAINER_ONLY_MODULES:
-        return "run sudo dnf install p2pfl-trainer"
-    return "the RPMs lack it, so give the trainer a Python that has it (/etc/sysconfig/p2pfl-trainer)"
+        return "run sudo dnf install p2pfl-trainer" if is_packaged_python() else remedy
+    if is_packaged_python():
+        remedy = "the RPMs lack it, so give the trainer a Python that has it (/etc/sysconfig/p2pfl-trainer)"
+    return f"if the study lists it, run p2pfl-node study prepare NAME. Otherwise, {remedy}"

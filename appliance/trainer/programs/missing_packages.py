@@ -10,10 +10,11 @@ from msgspec import Struct
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
-from appliance.trainer.programs.package_versions import describe_absent
+from appliance.trainer.programs.package_versions import describe_absent, with_prepare_advice
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -30,6 +31,12 @@ class MissingPackages(Struct, frozen=True):
     errors: list[str]
     warnings: list[str] = []
     versions: dict[str, str] = {}
+
+    def describe_errors(self, study: Study) -> str:
+        text = f"this site lacks {'; '.join(self.errors)}"
+        if any(error.startswith("task.packages") for error in self.errors):
+            return with_prepare_advice(text, study)
+        return text
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.

@@ -6,12 +6,22 @@ from collections.abc import Iterator, Mapping, Sequence
 from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, MAX_VERSION_LENGTH, VERSION_PATTERN
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
 from appliance.trainer.programs.probe import NOT_INSTALLED, installed_version, satisfies
 
 
 def versions_here(task: TaskSettings) -> dict[str, str]:
     """Return this interpreter's version of each recorded package."""
     return {requirement.name: installed_version(requirement.name) for requirement in recorded_requirements(task)}
+
+
+def with_prepare_advice(text: str, study: Study) -> str:
+    """Return a message about missing packages with its remedy; unchanged unless the study has a bundle."""
+    if not study.task.bundle:
+        return text
+    if study.task.requirements or study.task.packages:
+        return f"{text}; to install the study's packages, run p2pfl-node study prepare {study.name}"
+    return f"{text}; the study lists no packages to install, which its author can add with study new --package"
 
 
 def describe_absent(task: TaskSettings, versions: Mapping[str, str], missing_modules: Sequence[str]) -> Iterator[str]:

@@ -50,7 +50,7 @@ class Program:
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
         packages = find_missing_packages(site.python, study.task, bundle, site.data)
         if packages.errors:
-            raise OperatorError(f"this site lacks {'; '.join(packages.errors)}")
+            raise OperatorError(packages.describe_errors(study))
         require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study

@@ -123,6 +123,17 @@ def test_script_runs_only_after_a_review_that_accept_all_does_not_replace(cluste
     assert bundle in json.loads((cluster.work_dir / "script-evidence.json").read_text())["study"]
 
 
+def test_other_version_of_a_package_reaches_the_result_even_of_a_private_study(cluster):
+    new_script(cluster, "versions", step=0.5, privacy='epsilon = 8.0\n[task.requirements]\npytest = "0.1"\n')
+    path = cluster.work_dir / "versions.toml"
+    path.write_text(re.sub(r"(?m)^site_metrics.*", "", path.read_text()))
+    start_and_approve(cluster, "versions")
+    cluster.run("study", "wait", "versions")
+
+    assert f"pytest 0.1, but this site has {pytest.__version__}" in cluster.run("study", "show", "versions")
+    assert f"pytest 0.1; it ran with {pytest.__version__} at node0" in cluster.run("study", "result", "versions")
+
+
 @pytest.mark.release
 def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_message(cluster):
     new_script(cluster, "fails", step=2.0, options='fails = "node2"')

@@ -260,3 +260,13 @@ def test_variant_without_numbers_needs_no_bins():
     original = tabular(classes=["0", "1"], numeric_bins=8)
     assert passes(original, {"task.options.numbers": REMOVED, "task.options.numeric_bins": REMOVED})
     assert not passes(original, {"task.options.numeric_bins": REMOVED})
+
+
+@pytest.mark.parametrize("requirements", [{"peft": "2"}, {"peft": "1", "other": ""}, {}])
+def test_variant_keeps_the_packages(requirements):
+    def study(table):
+        return msgspec.convert({**NETWORK, "task": {**NETWORK["task"], "requirements": table}}, Study)
+
+    original = study({"peft": "1"})
+    assert not compare_settings(original, original).errors
+    assert compare_settings(original, study(requirements)).errors

@@ -184,7 +184,15 @@ def test_check_names_both_versions_and_only_a_pin_refuses():
 
     text = Path("s.toml").read_text()
     Path("s.toml").write_text(f'{text}\n[task.packages]\npytest = "<1"\n')
-    assert "task.packages" in run("check", "s.toml", *CONFIG, status=1)
+    assert re.search(r"task\.packages.* study prepare s", run("check", "s.toml", *CONFIG, status=1))
+
+
+@pytest.mark.slow
+def test_check_names_the_command_that_installs_a_missing_module():
+    make_cluster()
+    write({"src/train.py": "import adapters"})
+    new("src/train.py", "--package", "adapters", *CONFIG)
+    assert "study prepare s" in run("check", "s.toml", *CONFIG, status=1)
 
 
 @pytest.mark.slow

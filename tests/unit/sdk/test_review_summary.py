@@ -188,3 +188,11 @@ def test_validation_data_of_the_site_replaces_the_fraction(study):
     rows = summary(study, held_out="/data/later")["rows"]
     assert "/data/later" in rows
     assert "%" not in rows
+
+
+def test_review_lists_the_recorded_and_the_pinned_packages():
+    study = changed(changed(NETWORK, "task.requirements", {"monai[nibabel]": "1.4"}), "task.packages", {"peft": ">=1"})
+    review = build_review(details(study), [], "node0", LocalFindings(fit="fits"))
+    (texts,) = [topic.texts for section in review.sections for topic in section.topics if topic.heading == "packages"]
+    assert "monai[nibabel] 1.4" in texts[0]
+    assert "peft >=1" in texts[1]

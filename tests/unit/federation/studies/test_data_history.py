@@ -16,7 +16,8 @@ from appliance.federation.studies.retained_models import retained_models
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import CommittedChange, ReportData
-from appliance.protocol.settings import Models, Rounds
+from appliance.protocol.settings import Models, Privacy, Rounds, TaskSettings
+from tests.unit.federation.rounds.entries import Log
 from tests.unit.federation.studies.test_state import SITES, SummedStudy
 
 
@@ -119,6 +120,25 @@ def test_report_is_rejected_with_epsilon_and_after_committed_sum():
     log = ChangingStudy()
     assert log.commit_sum()
     assert not log.report()
+
+
+@pytest.mark.parametrize(
+    ("state", "is_recorded"),
+    [
+        (DataState(packages={"peft": "2"}), True),
+        (DataState(packages={"peft": "2"}, changes=1), False),
+        (DataState(packages={"unlisted": "2"}), False),
+    ],
+)
+def test_private_study_records_only_the_versions_of_its_packages(state, is_recorded):
+    log = Log()
+    log.studies.protocol = 7
+    task = TaskSettings(requirements={"peft": "1"})
+    log.start("s", *SITES[1:], task=task, privacy=Privacy(epsilon=1.0), rounds=Rounds(last=5))
+    log.train("s", None)
+
+    report = ReportData("s", log.studies.by_name["s"].digest, log.studies.next_round, state)
+    assert (not log.submit("node1", report)) == is_recorded
 
 
 def test_uncommitted_report_leaves_committed_state_unchanged():
