@@ -30,7 +30,7 @@ from appliance.trainer.process.dataset_watch import ChangedDuringReadError
 from appliance.trainer.programs.environment import task_environment
 from appliance.trainer.programs.links import find_missing_targets
 from appliance.trainer.programs.missing_packages import find_missing_packages
-from appliance.trainer.programs.package_versions import describe_differences, with_prepare_advice
+from appliance.trainer.programs.package_versions import add_remedy, describe_differences, with_prepare_advice
 from appliance.trainer.programs.probe import listing_packages
 from appliance.trainer.tabular.cohort_values import IdentifierError
 
@@ -74,8 +74,7 @@ def assess_readiness(
         with reading(), task_environment(study, request.config.data):
             run = _run(request, depth)
     except ApplianceError as error:
-        if "ModuleNotFoundError" in str(error):  # a program's exception; a task's has its remedy
-            error.args = (with_prepare_advice(str(error), study),)
+        error.args = (add_remedy(str(error), study),)
         assessment.obstacles.append(Obstacle(error, _find_kind(error)))
         return assessment
 
@@ -101,8 +100,7 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
 
     with listing_packages(request.libraries):
         for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
-            if str(error).startswith("task.packages"):
-                error.args = (with_prepare_advice(str(error), study),)
+            error.args = (add_remedy(str(error), study),)
             obstacles.append(Obstacle(error, "missing-software"))
     is_recorded = bool(study.task.requirements) and not task_type(study.task).is_started_by_site
     if request.bundle is None and not is_recorded:

@@ -11,6 +11,7 @@ from appliance.cli.shared.options import config_argument, is_given, program_comm
 from appliance.cli.study.description_lookup import is_forbidden
 from appliance.cli.study.site_options import report_sites, site_warnings
 from appliance.common.errors import OperatorError
+from appliance.common.ids import short_digest
 from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import WIDTH, format_warning, wrap
@@ -330,7 +331,8 @@ def _print_next_steps(study: Study, out: Path, site: LocalSite, preparation: str
     commands = list(_next_commands(study, out, site))
     if preparation and site.config is not None and not _is_analyst(site):
         # Only a study that the node knows can be prepared, and its start already runs the code.
-        steps = [f"study propose {out}", preparation, f"study approve {study.name}"]
+        digest = f"--digest {short_digest(study.digest)}"
+        steps = [f"study propose {out}", f"{preparation} {digest}", f"study approve {study.name} {digest}"]
         commands = [f"{program_command()} {step}{config_argument()}" for step in steps]
 
     line = f"{heading} {commands[0]}"

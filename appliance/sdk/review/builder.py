@@ -172,6 +172,21 @@ def _is_open(details: StudyDetails, site: NodeName) -> bool:
     return site in view.sites and view.state != "finished" and not view.is_archived
 
 
+def _prepare_commands(details: StudyDetails) -> Iterator[ReviewCommand]:
+    task = details.study.task
+    if not task.bundle or not (task.requirements or task.packages or task.files):
+        return
+
+    options = f"--digest {short_digest(details.study.digest)}"
+    if task.files:
+        options += " --weights DIR"
+    yield ReviewCommand(
+        purpose="to install its packages or pinned files, if needed, and try its code",
+        command=f"p2pfl-node study prepare {details.view.name}",
+        options=options,
+    )
+
+
 def _commands(details: StudyDetails, site: NodeName) -> Iterator[ReviewCommand]:
     name = details.view.name
     if details.study.task.bundle:
@@ -180,6 +195,9 @@ def _commands(details: StudyDetails, site: NodeName) -> Iterator[ReviewCommand]:
         return
 
     absence = details.view.sites[site].absence
+    if absence != "refused":
+        yield from _prepare_commands(details)  # first, because a proposal's approval already runs its code
+
     refuse = f"p2pfl-node study refuse {name}"
     if absence not in NOT_APPROVED:
         yield ReviewCommand(purpose="to withdraw this site's approval", command=refuse)

@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
-from appliance.trainer.programs.package_versions import describe_absent, with_prepare_advice
+from appliance.trainer.programs.package_versions import add_remedy, describe_absent
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -33,10 +33,7 @@ class MissingPackages(Struct, frozen=True):
     versions: dict[str, str] = {}
 
     def describe_errors(self, study: Study) -> str:
-        text = f"this site lacks {'; '.join(self.errors)}"
-        if any(error.startswith("task.packages") for error in self.errors):
-            return with_prepare_advice(text, study)
-        return text
+        return add_remedy(f"this site lacks {'; '.join(self.errors)}", study)
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.

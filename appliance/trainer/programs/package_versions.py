@@ -24,6 +24,13 @@ def with_prepare_advice(text: str, study: Study) -> str:
     return f"{text}; the study lists no packages to install, which its author can add with study new --package"
 
 
+def add_remedy(error: str, study: Study) -> str:
+    """Return an error's text with the study's own command, if ``study prepare`` may correct it."""
+    if "ModuleNotFoundError" in error or "task.packages: " in error:  # only the text of a program's error is known
+        return with_prepare_advice(error, study)
+    return error.replace("study prepare NAME", f"study prepare {study.name}")
+
+
 def describe_absent(task: TaskSettings, versions: Mapping[str, str], missing_modules: Sequence[str]) -> Iterator[str]:
     """Yield each recorded package that is not installed, unless the probe has named a module with its name."""
     for requirement in recorded_requirements(task):

@@ -33,7 +33,7 @@ from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.hangs import HangWatch
 from appliance.trainer.programs.output_log import LOG_FILE
-from appliance.trainer.programs.package_versions import with_prepare_advice
+from appliance.trainer.programs.package_versions import add_remedy
 from appliance.trainer.programs.preparation_watch import PreparationWatch
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
@@ -176,10 +176,7 @@ class ProgramRunner:
         report_code_failure(site, pending_work, bundle, failure)
         if failure.exception is not None:
             log_hint = f"the traceback is in {workspace / LOG_FILE}"
-        reason = str(failure)
-        if "ModuleNotFoundError" in reason:
-            reason = with_prepare_advice(reason, study)
-        site.fail(f"{reason}; {log_hint}", pending_work)
+        site.fail(f"{add_remedy(str(failure), study)}; {log_hint}", pending_work)
 
     def _hand_over(self) -> None:
         """Leave the site's work and its ServerApps to another process."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import short_digest
 from appliance.drafting.imported_modules import OWN_PACKAGES, find_imports
 from appliance.drafting.requirements_file import read_named_packages
 from appliance.jobs.local_site import LocalSite
@@ -215,3 +216,4 @@ def test_next_steps_prepare_a_site_that_lacks_a_package(package, steps):
     make_cluster()
     _, _, advice = new("src/train.py", "--package", package, *CONFIG).partition("Next:")
     assert re.findall(r"p2pfl-node (?:study )?(\w+)", advice) == steps
+    assert advice.count(f"--digest {short_digest(load_study(Path('s.toml')).digest)}") == 2 * ("prepare" in steps)

@@ -97,7 +97,7 @@ def test_script_finds_the_files_in_check_and_simulate_and_leaves_them_unchanged(
 def test_site_without_the_same_bytes_is_told_its_directory_and_may_copy_them_there():
     make_cluster("code")
     assert "study prepare s --weights s.files" in new(*BUNDLE, "--weights", "src/model")
-    assert "study prepare s --weights" in run("check", "s.toml", *CONFIG)
+    assert f"{Path('code').absolute()} lacks model/start.txt" in run("check", "s.toml", *CONFIG, status=1)
 
     write({"code/model/start.txt": "other"})
     assert "code/model/start.txt has sha256:" in run("check", "s.toml", *CONFIG, status=1)

@@ -196,3 +196,13 @@ def test_review_lists_the_recorded_and_the_pinned_packages():
     (texts,) = [topic.texts for section in review.sections for topic in section.topics if topic.heading == "packages"]
     assert "monai[nibabel] 1.4" in texts[0]
     assert "peft >=1" in texts[1]
+
+
+def test_review_of_a_bundle_with_packages_names_study_prepare():
+    def verbs(**fields):
+        task = TaskSettings("script", bundle="sha256:" + "a" * 64, options={"script": "train.py"}, **fields)
+        review = build_review(details(Study("s", task=task)), [], "node0", LocalFindings(fit="fits"))
+        return [command.command.split()[2] for command in review.commands]
+
+    assert "prepare" not in verbs()
+    assert verbs(requirements={"peft": ""})[:2] == ["code", "prepare"]
