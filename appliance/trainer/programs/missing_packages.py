@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
-from appliance.trainer.programs.package_versions import add_remedy, describe_absent
+from appliance.trainer.programs.package_versions import add_remedy, describe_absent, with_prepare_advice
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -33,7 +33,10 @@ class MissingPackages(Struct, frozen=True):
     versions: dict[str, str] = {}
 
     def describe_errors(self, study: Study) -> str:
-        return add_remedy(f"this site lacks {'; '.join(self.errors)}", study)
+        text = f"this site lacks {'; '.join(self.errors)}"
+        if probe.NOT_INSTALLED in self.versions.values():  # such as flwr, without which no app starts
+            return with_prepare_advice(text, study)
+        return add_remedy(text, study)
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.

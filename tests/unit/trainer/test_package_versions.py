@@ -13,6 +13,7 @@ from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import required_features
+from appliance.trainer.programs.missing_packages import MissingPackages
 from appliance.trainer.programs.package_versions import describe_differences, versions_to_report
 from appliance.trainer.programs.probe import NOT_INSTALLED, satisfies
 
@@ -79,3 +80,9 @@ def test_shared_state_keeps_a_version_that_has_trained_and_a_private_one_has_not
     state = DataState(changes=1, packages={"unlisted": "1"})
     assert state.to_share(Study(name="s", task=TASK), recorded) == DataState(changes=1, packages={"other": "0.19"})
     assert state.to_share(Study(name="s", task=TASK, privacy=Privacy(epsilon=1.0)), recorded) == recorded
+
+
+def test_site_that_lacks_a_recorded_framework_is_told_to_prepare():
+    study = Study(name="s", task=TaskSettings("flower", bundle="sha256:" + "a" * 64, requirements={"flwr": "1.0"}))
+    missing = MissingPackages(errors=["the package flwr"], versions={"flwr": NOT_INSTALLED})
+    assert "study prepare s" in missing.describe_errors(study)
