@@ -173,7 +173,7 @@ class Pip:
 
         read_fd, write_fd = os.pipe()
         try:
-            result = subprocess.run(  # noqa: S603 - the operator's own Python, and allow-listed requirements
+            result: subprocess.CompletedProcess[bytes] = subprocess.run(  # noqa: S603 - allow-listed arguments
                 [self._python, "-I", pip_main.__file__, *arguments],
                 cwd=self._work,
                 env=self._variables(),
