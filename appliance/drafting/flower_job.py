@@ -66,6 +66,7 @@ class RecordingJob(Job[list[Recording]], frozen=True):
             return []
 
         remedy = f'set python = "{self.python.absolute()}" under [data.{self.study.task.data}] in node.toml'
+        remedy += ", or add the study's packages with study prepare"
         if self.config is None:
             return [f"--python applies only to this recording; for the study, {remedy}"]
 

@@ -14,17 +14,19 @@ import msgspec
 from msgspec import Meta, Struct
 
 from appliance.common.errors import OperatorError
-from appliance.common.text_sanitizing import escape_lines
 from appliance.environments import pip_main
 from appliance.protocol.requirements import normalize_name
 from appliance.study_setup.prepared_environment import InstalledPackage
 
 OWN_DISTRIBUTION = "p2pfl-node"
 PIP_TIMEOUT_S = 3600.0
-_MAX_ERROR_LINES = 20
+_MAX_ERROR_LINES = 10
 _MAX_LINE_LENGTH = 400
 _URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|\?[^\s'\"]+")
-_PROGRESS_LINE = re.compile(r"\s*(Requirement already|Collecting|Processing|Downloading|Using cached|INFO:)")
+_NO_CAUSE = re.compile(
+    r"Requirement already|Collecting|Processing|Downloading|Using cached|Looking in links|INFO:"  # progress
+    r"|The conflict is|To fix this|[12]\. |ResolutionImpossible"  # advice for a project's author
+)
 _PIP_OPTIONS = ("--only-binary=:all:", "--no-input", "--disable-pip-version-check", "--progress-bar=off")
 
 
@@ -194,7 +196,7 @@ class Pip:
             os.close(write_fd)
 
         if result.returncode != 0:
-            raise OperatorError(f"{failure}:\n{_last_lines(result.stdout + result.stderr)}")
+            raise OperatorError(f"{failure}: {_summarize(result.stdout + result.stderr)}")
         return result.stdout
 
 
@@ -210,10 +212,10 @@ def _read_candidate(candidate: _Candidate) -> InstalledPackage:
     return InstalledPackage(name=name, version=candidate.metadata.version, sha256=sha256)
 
 
-def _last_lines(output: bytes) -> str:
+def _summarize(output: bytes) -> str:
+    """Return the last lines that pip has printed about a failure, as one line and without passwords."""
     text = _URL_SECRETS.sub("", output.decode(errors="replace"))
-    lines = [line for line in text.splitlines() if line.strip() and not _PROGRESS_LINE.match(line)]
-    if "(constraint)" in text:
-        lines.append("The constraint is this site's own version, which is never replaced.")
-    indented = [f"  {line[:_MAX_LINE_LENGTH]}" for line in lines[-_MAX_ERROR_LINES:]]
-    return escape_lines("\n".join(indented))
+    lines = [line.strip().removeprefix("ERROR: ") for line in text.splitlines()]
+    causes = [line[:_MAX_LINE_LENGTH] for line in lines if line and not _NO_CAUSE.match(line)]
+    summary = "; ".join(causes[-_MAX_ERROR_LINES:])
+    return summary.replace("The user requested (constraint)", "this site keeps its own")

@@ -1,5 +1,6 @@
 """``p2pfl-node study prepare`` and ``study prune``: a site's packages and pinned files for its studies."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -59,7 +60,7 @@ class _Report(Struct, frozen=True, kw_only=True):
     cls=Command,
     short_help="Install a study's packages and pinned files at this site.",
     examples={
-        "Install the packages from this site's index, and the weights that the author has sent": (
+        "Install the packages from this site's index, and the author's weights": (
             "sudo p2pfl-node study prepare letters --weights letters.files"
         ),
         "Install the packages without a network": "sudo p2pfl-node study prepare letters --wheels /srv/wheels",
@@ -77,7 +78,7 @@ class _Report(Struct, frozen=True, kw_only=True):
 )
 @click.option(
     "--wheels",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=click.Path(path_type=Path),
     metavar="DIR",
     help="Take the packages only from the wheels in this directory.",
 )
@@ -93,6 +94,8 @@ def prepare(
     """
     if wheels is not None and index_url:
         raise click.UsageError("give either --wheels or --index-url")
+    if wheels is not None and not os.path.isdir(wheels):
+        raise OperatorError(f"--wheels: {wheels} is not a directory")
 
     config = load(file)
     site = LocalSite(file=file, config=config)

@@ -168,8 +168,9 @@ def test_wheel_runs_nothing_and_supplies_no_command(site, tmp_path):
 def test_unusable_wheel_leaves_nothing(site, wheel):
     write_wheel(site.wheels, "torch", "9.0")
     write_wheel(site.wheels, "toy", "1.0", **wheel)
-    with pytest.raises(OperatorError, match=r"absent|torch"):
+    with pytest.raises(OperatorError, match=r"absent|torch") as raised:
         site.prepare(needing(toy="1.0"))
+    assert str(raised.value).isprintable()
     assert site.is_unprepared()
 
 
