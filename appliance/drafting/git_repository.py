@@ -103,7 +103,9 @@ def _read_index(file: Path, hash_bytes: int) -> Iterator[str]:
         entry_start = offset
         offset += _STAT_BYTES + hash_bytes
         (flags,) = struct.unpack_from(">H", index, offset)
-        offset += 4 if flags & _EXTENDED_FLAG else 2
+        offset += 2
+        if flags & _EXTENDED_FLAG:
+            offset += 2
 
         prefix = b""
         if version == 4:  # a path replaces the end of the previous one

@@ -100,7 +100,8 @@ def dry_run_program(
         metric = find_reported_metric(study.rounds.monitored_metric, evaluation.metric_names) or LOSS
     lines += report_rows("one round", _describe_round(update, before, metrics, metric))
     if not task_type(study.task).has_server_app:
-        lines += report_initial_tensors(model, None if update is None else update.weights, base)
+        trained = None if update is None else update.weights
+        lines += report_initial_tensors(model, trained, base)
     if update is not None and has_same_parameters(model, update.weights):
         lines.append(format_warning(_UNCHANGED_WARNING))
 

@@ -159,7 +159,7 @@ def _describe_row_limit(study: Study, trainer: Trainer) -> str:
     expected = round_down_count(rows) if study.privacy.hides_row_counts else rows
     if trainer.has_privacy_budget or shared in (0, expected):
         return ""
-    most = max(1, trainer.evaluation.persons.most_rows)
+    most = max(1, trainer.evaluation.persons.max_rows)
     return (
         f"the shared metrics use {shared} of {rows} validation rows, at most {most} of each person, and may be "
         "biased. A study that starts on protocol 7 uses all rows"

@@ -173,12 +173,16 @@ class _Channel:
             has_room = len(pending) < _MAX_PIPELINED and sum(pending) <= window
             if has_room and not is_over:
                 pending.append(size)
-                self._send(sent=size if is_upload else 0, wanted=0 if is_upload else size)
+                if is_upload:
+                    self._send(sent=size, wanted=0)
+                else:
+                    self._send(sent=0, wanted=size)
                 continue
             if not pending:
                 break
 
-            await self._receive_success(wanted=0 if is_upload else pending[0])
+            wanted = 0 if is_upload else pending[0]
+            await self._receive_success(wanted)
             total += pending.popleft()
             progress.append((total, loop.time()))
             mean_rate = total / (loop.time() - started_at)

@@ -187,7 +187,7 @@ def forked_random_state(*, has_cuda: bool = True) -> Iterator[None]:
 
 def random_state(*, has_cuda: bool = True) -> dict[str, Any]:
     cuda = []
-    if has_cuda and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    if has_cuda and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # PyTorch has no annotation
         cuda = torch.cuda.get_rng_state_all()
     return {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state(), "cuda": cuda}
 

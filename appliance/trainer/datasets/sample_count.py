@@ -17,7 +17,7 @@ def count_samples(dataset: Sized) -> int:
 
     source = dataset.dataset
     if isinstance(source, IterableDataset):
-        return len(source)  # type: ignore[arg-type]
+        return len(source)  # type: ignore[arg-type]  # the loader has a length, so it has one
 
     drawn = _count_indices(dataset)
     if isinstance(source, Sized):
@@ -31,11 +31,14 @@ def _count_indices(loader: DataLoader[Any]) -> int:
     if sampler is None:  # with ``batch_size=None``, the sampler may form the batches
         sampler = loader.sampler
     if type(sampler) is BatchSampler:
-        return len(sampler.sampler)  # type: ignore[arg-type]
+        return len(sampler.sampler)  # type: ignore[arg-type]  # likewise
 
     count = 0
     with seeded(0):
         for indices in itertools.islice(sampler, len(loader)):
             is_batch = loader.batch_sampler is not None or isinstance(indices, list)
-            count += len(indices) if is_batch else 1
+            if is_batch:
+                count += len(indices)
+            else:
+                count += 1
     return count

@@ -21,12 +21,12 @@ class SharedPersons(NamedTuple):
     """The persons of the shared samples. The defaults stand for one row of each person.
 
     Attributes:
-        most_rows: ``DataReport.rows_per_person``.
+        max_rows: ``DataReport.rows_per_person``.
         has_small_class: see ``DataReport``.
         shared_bound: ``DataState.rows_per_person``.
     """
 
-    most_rows: int = 0
+    max_rows: int = 0
     has_small_class: bool = False
     shared_bound: int = 0
 
@@ -62,21 +62,21 @@ def count_persons(task: Task, selected: Indices) -> SharedPersons:
     if persons is None:
         return SharedPersons()
     _, rows = np.unique(persons[selected], return_counts=True)
-    most_rows = int(rows.max(initial=0))
-    if most_rows <= 1:
+    max_rows = int(rows.max(initial=0))
+    if max_rows <= 1:
         return SharedPersons()
 
     classes = find_classes(task, task.held_out)
     if not len(classes):
-        return SharedPersons(most_rows=most_rows)
+        return SharedPersons(max_rows=max_rows)
 
     labelled = selected[classes[selected] >= 0]
     has_small_class = has_class_of_few_persons(persons[labelled], classes[labelled])
-    few_persons_fill_a_bin = min_shared_rows(most_rows) > min_published_bin(len(labelled))
+    few_persons_fill_a_bin = min_shared_rows(max_rows) > min_published_bin(len(labelled))
     shared_bound = 0
     if task.classes == 2 and (has_small_class or few_persons_fill_a_bin):
-        shared_bound = 1 << (most_rows - 1).bit_length()  # the exact number would describe one person
-    return SharedPersons(most_rows=most_rows, has_small_class=has_small_class, shared_bound=shared_bound)
+        shared_bound = 1 << (max_rows - 1).bit_length()  # the exact number would describe one person
+    return SharedPersons(max_rows=max_rows, has_small_class=has_small_class, shared_bound=shared_bound)
 
 
 def describe_validation(task: Task, noun: str = "rows") -> str:

@@ -64,12 +64,12 @@ class LoadedData:
         evaluation = self._trainer.evaluation
         persons = evaluation.persons
         if evaluation.is_limited:
-            return replace(self._loaded_report, warnings=warnings, rows_per_person=persons.most_rows)
+            return replace(self._loaded_report, warnings=warnings, rows_per_person=persons.max_rows)
         return replace(
             self._loaded_report,
             state=replace(self._loaded_report.state, rows_per_person=persons.shared_bound),
             warnings=warnings,
-            rows_per_person=persons.most_rows,
+            rows_per_person=persons.max_rows,
             has_small_class=persons.has_small_class,
         )
 

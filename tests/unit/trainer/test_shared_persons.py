@@ -140,7 +140,7 @@ def test_bins_of_a_sites_calibration_have_ten_persons_of_each_class():
     labels = persons % 2
     odds = persons / 30 - 2
     counts = Counts.of_classes(np.stack([0 * odds, odds], axis=1), labels, 0, 1.0)
-    most = count_persons(validating(persons, labels), np.arange(len(persons))).most_rows
+    most = count_persons(validating(persons, labels), np.arange(len(persons))).max_rows
 
     scores = build_report(1, counts, Norms(), with_calibration=True, rows_per_person=most).metrics.scores
 
