@@ -3,7 +3,7 @@
 import contextlib
 import tempfile
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -95,9 +95,7 @@ def dry_run_program(
     size = format_size(len(model))
     lines = report_rows("python", [escape_unprintable(site.settings.python)])
     lines += report_rows("model", [f"{size} per update"])
-    metric = LOSS
-    if evaluation.metric_names and LOSS.name not in evaluation.metric_names:
-        metric = find_reported_metric(study.rounds.monitored_metric, evaluation.metric_names) or LOSS
+    metric = _choose_metric(study, evaluation.metric_names)
     lines += report_rows("one round", _describe_round(update, before, metrics, metric))
     if not task_type(study.task).has_server_app:
         trained = None if update is None else update.weights
@@ -124,6 +122,13 @@ def dry_run_program(
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+def _choose_metric(study: Study, names: Sequence[str]) -> MetricSpec:
+    """Return the loss, or the study's own metric if the program reports no loss."""
+    if not names or LOSS.name in names:
+        return LOSS
+    return find_reported_metric(study.rounds.monitored_metric, names) or LOSS
 
 
 def _describe_round(
