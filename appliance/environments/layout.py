@@ -87,4 +87,3 @@ def _copy_tree(source: Path, target: Path) -> None:
         shutil.copyfileobj(original, copy)
     if status.st_mode & stat.S_IXUSR:
         target.chmod(0o755)
-    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))  # the compiled modules record this time

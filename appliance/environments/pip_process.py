@@ -131,7 +131,8 @@ class Pip:
         lines = [f"{package.name}=={package.version} --hash=sha256:{package.sha256}" for package in packages]
         listing = self._write("wheels.txt", lines)
         target = self._work / "packages"
-        self._install("--no-deps", "--require-hashes", f"--target={target}", f"--requirement={listing}")
+        # Bytecode would double the size, and a script imports few of these modules.
+        self._install("--no-deps", "--no-compile", "--require-hashes", f"--target={target}", f"--requirement={listing}")
 
         os.chown(self._work, os.geteuid(), os.getegid())
         self._work.chmod(0o700)
