@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from appliance.config.config import INSTALLED_CODE_DIR
 from appliance.config.prepared import INSTALLED_PREPARED_DIR
 from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
 from appliance.system.selinux import DATA_TYPE
@@ -90,6 +91,11 @@ def test_trainer_may_run_prepared_files_but_not_change_them():
     name = type_of(INSTALLED_PREPARED_DIR / "environments/key/library.so")
     macros = re.findall(rf"^(\w+)\W+p2pfl_trainer_t\b.*\b{name}\b", read_rules(), re.MULTILINE)
     assert set(macros) == {"list_dirs_pattern", "can_exec"}
+
+
+def test_trainer_may_map_weights_in_the_default_code_directory():
+    name = type_of(INSTALLED_CODE_DIR / "model.safetensors")
+    assert re.search(rf"allow p2pfl_trainer_t {name}:file .*map", read_rules())
 
 
 def test_keys_that_a_restore_moves_aside_keep_their_type():
