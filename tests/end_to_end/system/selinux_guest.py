@@ -5,17 +5,20 @@ The other guests share the host's kernel, so they can't load a policy. QEMU emul
 
 import contextlib
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 from tests.end_to_end.system import image
 from tests.end_to_end.system.guests import CACHE, CONTROL, SUBNET, sh, until
-from tests.end_to_end.system.repository import VERSIONS
+from tests.end_to_end.system.repository import ROOT, VERSIONS
 
 ADDRESS = f"{SUBNET}.11"
 FOLDER = CACHE / "selinux"
 RPMS = "/var/cache/rpms"
 """The guest's directory with the four packages."""
+WHEELS = "/var/cache/wheels"
+"""The guest's directory with regex, a small wheel with a compiled extension that the packages lack."""
 # As on RHEL, dracut runs systemd in the initramfs, before the policy is loaded.
 PACKAGES = (
     "systemd,systemd-sysv,udev,dbus,libpam-systemd,iproute2,procps,kmod,curl,sudo,openssh-server,python3,dnf,rpm,gnupg,"
@@ -78,6 +81,9 @@ def build_disk(folder: Path, rpms: Path) -> None:
     sh("rm", "-rf", rootfs, folder / "disk")
     sh("cp", "-a", folder / "rootfs", rootfs)
     sh("install", "-D", "-t", f"{rootfs}{RPMS}", *rpms.glob(f"p2pfl-*-{VERSIONS[0]}-*.rpm"))
+    target = ("--python-version=3.11", "--platform=manylinux_2_28_x86_64", "--only-binary=:all:")
+    pip = (sys.executable, "-m", "pip", "download", "--constraint", ROOT / "constraints.txt")
+    sh(*pip, *target, "--dest", f"{rootfs}{WHEELS}", "regex")
     # Unpacking PyTorch is slow under emulation. The guest itself installs the services and the policy.
     unpacked = [*rpms.glob("el8-provides-*.rpm"), *rpms.glob(f"p2pfl-trainer-{VERSIONS[0]}-*.rpm")]
     sh("rpm", "--root", rootfs, "--dbpath", "/var/lib/rpm", "--install", "--nodeps", "--noscripts", *unpacked)

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from appliance.study_setup.study_file import load_study
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, install_script, report
 from tests.end_to_end.system.control import PLAYBOOKS, TOOLS
 from tests.end_to_end.system.guests import CONTROL, sh
 from tests.end_to_end.system.repository import ROOT
-from tests.end_to_end.system.selinux_guest import ADDRESS, FOLDER, RPMS, SelinuxGuest
+from tests.end_to_end.system.selinux_guest import ADDRESS, FOLDER, RPMS, WHEELS, SelinuxGuest
 
 pytestmark = [pytest.mark.selinux, pytest.mark.timeout(5400)]
 
@@ -35,6 +36,30 @@ dnf install --assumeyes --quiet {RPMS}/*.rpm
 sed -i 's/^port = .*/port = 7002/' {CONFIGURATION}
 install -D -m 0644 /dev/null /srv/loans/loans.csv
 printf '[data.loans]\\nsource = "table"\\npath = "/srv/loans/loans.csv"\\n' >>{CONFIGURATION}
+"""
+INSTALL_FOR_SCRIPTS = f"""
+dnf install --assumeyes --quiet {RPMS}/*.rpm
+install -o p2pfl-node -g p2pfl-node -m 0600 node0/tls/* {PKI}
+install -d -o p2pfl-trainer /var/lib/p2pfl-trainer/rows
+sed -e 's,^state = .*,state = "{STATE}",' -e 's,"tls/,"pki/,' \\
+    -e 's,^path = .*,path = "/var/lib/p2pfl-trainer/rows",' node0/node.toml >{CONFIGURATION}
+systemctl start p2pfl-node p2pfl-trainer
+"""
+PREPARED_SCRIPT = """
+import contextlib
+from pathlib import Path
+import numpy as np
+import regex
+from p2pfl_node import Site
+
+assert regex.__file__.startswith("/var/lib/p2pfl-prepared/")
+assert regex.fullmatch("[0-9]+", Path("base.txt").read_text())
+assert ":p2pfl_trainer_t:" in Path("/proc/self/attr/current").read_text()
+with contextlib.suppress(OSError), open(regex.__file__, "a"):
+    raise SystemExit("the environment is writable")
+
+for work in Site().work(first={"w": np.zeros(2)}):
+    work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 """
 
 
@@ -77,9 +102,55 @@ def test_installed_node_runs_the_tutorials_study_to_its_predictions(guest):
     for user, domain in (("p2pfl-node", "p2pfl_node_t"), ("p2pfl-trainer", "p2pfl_trainer_t")):
         assert guest.run(f"ps -o label= -u {user} | cut -d: -f3 | sort -u").split() == [domain]
 
-    records = guest.run("grep p2pfl /var/log/audit/audit.log").splitlines()
-    assert [record for record in records if "denied" in record] == []
+    assert _denials(guest) == []
     assert "P2PFL_" in guest.run("journalctl -q -o export -u p2pfl-node")
+
+
+def _denials(guest):
+    records = guest.run("grep p2pfl /var/log/audit/audit.log").splitlines()
+    return [record for record in records if "denied" in record]
+
+
+@pytest.fixture
+def script_study(guest, tmp_path):
+    """Give the guest a node's files, and a study that needs a package and a pinned file. Return the study's digest."""
+    with contextlib.chdir(tmp_path):
+        for name in ("rows", "src"):
+            Path(name).mkdir()
+        Path("src/train.py").write_text(PREPARED_SCRIPT)
+        Path("src/base.txt").write_text("123")
+        sh(COMMAND, "init", "made", "--nodes=1", "--data=rows", "--accept=ask")
+        file = Path("made/node0/node.toml")
+        file.write_text(file.read_text().replace("[consensus]\n", SLOW_CONSENSUS))
+
+        options = ("--weights=src/base.txt", "--rounds=1", f"--config={file}")
+        sh(COMMAND, "study", "new", "letters", "src/train.py", *options)
+        Path("letters.bundle/.source").unlink()  # a link to src, which scp refuses
+        guest.upload(file.parent, *Path().glob("letters.*"))
+        return load_study(Path("letters.toml")).digest
+
+
+def test_prepared_script_trains_in_an_environment_that_the_trainer_cannot_write(guest, script_study):
+    guest.run(INSTALL_FOR_SCRIPTS)
+    guest.run("p2pfl-node study propose letters.toml")
+    options = f"--digest {script_study} --wheels {WHEELS} --weights letters.files --json"
+    prepared = json.loads(guest.run(f"umask 077; p2pfl-node study prepare letters {options}"))
+    assert prepared["ok"]
+    assert [package["name"] for package in prepared["packages"]] == ["regex"]
+
+    guest.run(f"p2pfl-node study approve letters --digest {script_study} </dev/null")
+    report(guest.run("timeout 900 p2pfl-node study wait letters"))
+
+    labels = guest.run("find /var/lib/p2pfl-prepared -printf '%Z\\n' | cut -d: -f3 | sort -u")
+    assert labels.split() == ["p2pfl_prepared_t"]
+    # The files' modes stop the script's write before the policy does, so ask the kernel what that allows.
+    contexts = "system_u:system_r:p2pfl_trainer_t:s0 system_u:object_r:p2pfl_prepared_t:s0"
+    for kind in ("file", "dir"):
+        allowed = set(guest.run(f"compute_av {contexts} {kind}").split())
+        assert "read" in allowed
+        assert not allowed & {"write", "append", "create", "unlink", "rename", "setattr", "add_name"}
+    assert guest.run("getenforce") == "Enforcing\n"
+    assert _denials(guest) == []
 
 
 def _play(guest, folder, *task_files):
