@@ -9,7 +9,16 @@ from typing import Any
 import jinja2
 import yaml
 
+from appliance.common.wrapping import format_warning
+from appliance.config.config import load
+from appliance.readiness.missing_paths import find_missing_paths
+
 ROLE = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"
+NODE_FILE = """
+node = "node1"
+cluster = { name = "bank", members = { node1 = { host = "192.0.2.1" } } }
+identity = { ca = "ca.pem", certificate = "node.pem", private_key = "node.key" }
+"""
 
 
 def test_documented_defaults_match_role_defaults() -> None:
@@ -72,6 +81,20 @@ def test_nested_settings_become_toml() -> None:
     settings = tomllib.loads(rendered)
     assert settings["data"] == {"loans": loans}
     assert settings["operator"] == {"port": 7002, "nested": {"is": [True]}}
+
+
+def test_site_playbook_fails_for_the_warning_of_a_missing_interpreter(tmp_path: Path) -> None:
+    """The role reads the output of ``data check``, whose lines wrap."""
+    tasks = yaml.safe_load((ROLE / "tasks/data_access.yml").read_text())
+    (assertion,) = (task["ansible.builtin.assert"] for task in tasks if "ansible.builtin.assert" in task)
+    passes = jinja2.Environment(autoescape=True).compile_expression(assertion["that"])
+
+    file = tmp_path / "node.toml"
+    for length in range(1, 80, 4):
+        file.write_text(f'{NODE_FILE}\n[trainer]\npython = "/{"x" * length}/python"\n')
+        (warning,) = find_missing_paths(load(file))
+        assert not passes(p2pfl_node_opened={"stdout": format_warning(warning)})
+    assert passes(p2pfl_node_opened={"stdout": "The trainer can open all datasets."})
 
 
 def _read(folder: str, file: str = "main.yml") -> dict[str, Any]:

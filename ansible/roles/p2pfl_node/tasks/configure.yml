@@ -23,9 +23,6 @@
     validate: p2pfl-node check --config %s
   register: p2pfl_node_written
 
-- name: Check that the trainer can open the data
-  when:
-    - p2pfl_node_data.values() | selectattr('path', 'defined') | length > 0
-      or p2pfl_node_data.values() | selectattr('links', 'defined') | length > 0
-    - not (ansible_check_mode and p2pfl_node_written.changed)
+- name: Check that the trainer has its data, interpreters and code
+  when: not (ansible_check_mode and p2pfl_node_written.changed)
   ansible.builtin.include_tasks: data_access.yml

@@ -5,6 +5,13 @@
   register: p2pfl_node_opened
   failed_when: p2pfl_node_opened.rc != 0 and 'No such command' not in p2pfl_node_opened.stderr
 
+# The command only warns of these, because the node starts without them.
+- name: Check that the interpreters and studies.code exist
+  ansible.builtin.assert:
+    quiet: true
+    that: "'does not exist' not in p2pfl_node_opened.stdout.split() | join(' ')"
+    fail_msg: "{{ p2pfl_node_opened.stdout }}"
+
 # Releases up to 0.6 lack that command.
 - name: Check at least that the trainer's user may read the data
   when: p2pfl_node_opened.rc != 0
