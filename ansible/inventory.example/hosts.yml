@@ -16,6 +16,7 @@ p2pfl_node:
     node5:
       ansible_host: 192.0.2.15
       p2pfl_node_data: {digits: {source: digits, shard: 4, shards: 5}}
+    # A directory that a study's script reads: p2pfl_node_data: {letters: {path: /srv/letters}}
     # A node that joins the running cluster later (add_node.yml):
     # node6:
     #   ansible_host: 192.0.2.16

@@ -17,3 +17,6 @@ p2pfl_node_tcp_congestion_control: ""
 p2pfl_node_control_command: p2pfl-node
 p2pfl_node_control_folder: "~/p2pfl-node/{{ p2pfl_node_cluster }}"
 p2pfl_node_renew_within_days: 90
+p2pfl_node_wheels: ""
+p2pfl_node_weights: ""
+p2pfl_node_approve: false

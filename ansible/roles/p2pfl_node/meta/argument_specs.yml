@@ -44,6 +44,7 @@ argument_specs:
         default: {digits: {source: digits}}
         description:
           - The node's datasets, as a mapping from the name that studies use to the location. Set it per host.
+          - A dataset with only a C(path) is a plain directory, which a study's script reads.
           - The user p2pfl-trainer must be able to read each C(path).
           - A dataset takes every key of C([data.NAME]) in node.toml, also nested ones such as C(scale) and C(offset).
       p2pfl_node_accept:
@@ -155,3 +156,26 @@ argument_specs:
       p2pfl_node_tcp_congestion_control: *tcp_congestion_control
       p2pfl_node_control_command: *control_command
       p2pfl_node_control_folder: *control_folder
+  prepare_study:
+    short_description: Install a study's packages and pinned weights at its sites, and optionally approve it
+    options:
+      p2pfl_node_study_name:
+        type: str
+        required: true
+        description: The name of a study or a proposal.
+      p2pfl_node_study_digest:
+        type: str
+        required: true
+        description: The digest that C(p2pfl-node study show) prints. It is your consent to the study's code and packages.
+      p2pfl_node_wheels:
+        type: path
+        default: ""
+        description: A directory of wheels on the control machine. Without it, each site uses the index in its C(/etc/pip.conf).
+      p2pfl_node_weights:
+        type: path
+        default: ""
+        description: The directory on the control machine with the study's pinned files, such as C(NAME.files).
+      p2pfl_node_approve:
+        type: bool
+        default: false
+        description: Whether to approve the study at each site that passes its check. This starts a proposal.

@@ -54,3 +54,16 @@ p2pfl_node_udp_rules: >-
 p2pfl_node_rules: "{{ p2pfl_node_tcp_rules + (p2pfl_node_udp_rules if p2pfl_node_uses_raftos | bool else []) }}"
 # For release 0.1, this role created the UDP rules with either engine.
 p2pfl_node_former_rules: "{{ [] if p2pfl_node_uses_raftos | bool else p2pfl_node_udp_rules }}"
+
+p2pfl_node_study_attempts: 10
+p2pfl_node_study_digits: "{{ p2pfl_node_study_digest | string | regex_replace('^sha256:', '') }}"
+p2pfl_node_named_studies: "{{ p2pfl_node_listing.stdout | from_json | selectattr('study.name', 'equalto', p2pfl_node_study_name | string) }}"
+p2pfl_node_named_study: "{{ p2pfl_node_named_studies | first }}"
+p2pfl_node_uploads: "{{ {'wheels': p2pfl_node_wheels, 'weights': p2pfl_node_weights} | dict2items | selectattr('value') }}"
+p2pfl_node_prepare_command: [p2pfl-node, study, prepare, "{{ p2pfl_node_study_name }}", --digest, "{{ p2pfl_node_study_digits }}", --json]
+p2pfl_node_source_options: >-
+  {%- set found = [] -%}
+  {%- for upload in p2pfl_node_uploads -%}
+  {%- set _ = found.extend(['--' ~ upload.key, p2pfl_node_upload.path ~ '/' ~ upload.key]) -%}
+  {%- endfor -%}
+  {{ found }}
