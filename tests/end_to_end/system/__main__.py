@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from tests.end_to_end.system import control, image, repository, selinux_guest
+from tests.end_to_end.system import control, image, lora, repository, selinux_guest
 from tests.end_to_end.system.guests import CACHE, CGROUPS, remove_cgroups
 
 ROOT = Path(__file__).parents[3]
@@ -107,6 +107,7 @@ def _all_parts() -> dict[str, Callable[[], object]]:
         "Ansible": control.build,
         "two versions of the packages, and their signed repository": lambda: repository.build(CACHE),
         "a Python with PyTorch, as a site may have one": lambda: repository.build_own_python(CACHE),
+        "a pretrained model, and the wheels for LoRA": lora.build,
     }
 
 

@@ -24,6 +24,7 @@ ORDER = (
     "test_failures",
     "test_operations",
     "test_other_clusters",
+    "test_prepared_study",
     "test_selinux",
 )
 MIN_RAM_FOR_TMPFS = 15 * 2**30
