@@ -3,7 +3,7 @@
 import dataclasses
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 
 from appliance.drafting.distributions_job import Installed
 from appliance.drafting.draft import Draft
@@ -17,6 +17,7 @@ from appliance.protocol.requirements import (
     recorded_requirements,
 )
 from appliance.protocol.settings import TaskSettings
+from appliance.trainer.programs.probe import satisfies
 
 _REQUIREMENTS_TABLE = re.compile(r"(?m)^\[task\.requirements\].*\n(?:(?![ \t]*\[).*\n?)*")
 _FOLLOWS_TORCH = ("torchaudio",)
@@ -30,17 +31,31 @@ def count_missing(imports: Sequence[Import], installed: Installed) -> int:
 
 
 def with_requirements(
-    draft: Draft, task: TaskSettings, named: NamedPackages, imports: Sequence[Import], installed: Installed
+    draft: Draft,
+    task: TaskSettings,
+    named: NamedPackages,
+    imports: Sequence[Import],
+    installed: Installed,
+    *,
+    refreshes: bool,
 ) -> Draft:
-    """Add the imported and the named packages to those that a draft has. Raises OperatorError."""
+    """Add the imported and the named packages to those that a draft has. Raises OperatorError.
+
+    With ``refreshes``, the installed versions replace the draft's exact ones.
+    """
     versions = {normalize_name(name): version for name, version in installed.versions.items()}
     pinned = {normalize_name(name) for name in task.packages}
     imported = {normalize_name(name) for names in installed.providers.values() for name in names}
 
     requirements = {requirement.name: requirement for requirement in recorded_requirements(task)}
-    for name in imported - pinned - requirements.keys():
-        if not is_own_package(name):
-            requirements[name] = _with_installed_version(Requirement(name=name), versions)
+    found = {name for name in imported - pinned - requirements.keys() if not is_own_package(name)}
+    if refreshes:
+        found |= {name for name, earlier in requirements.items() if earlier.is_exact and name in versions}
+    kept = [earlier for name, earlier in requirements.items() if name not in {*found, *named.requirements}]
+    unused = sorted(requirements.keys() - imported - named.requirements.keys())
+    for name in found:
+        requirement = dataclasses.replace(requirements.get(name, Requirement(name=name)), specifier="")
+        requirements[name] = _with_installed_version(requirement, versions)
     for name, requirement in named.requirements.items():
         requirements[name] = _with_installed_version(requirement, versions)
 
@@ -50,21 +65,42 @@ def with_requirements(
     if listed:
         text = _with_table(text, {requirement.key: requirement.version for requirement in listed})
         report.append(("packages", ", ".join(requirement.label for requirement in listed)))
-    if imported - named.requirements.keys():
+    if found - named.requirements.keys():
         report.append(("", f"found in {installed.python}; --python names another environment"))
-    if named.own:
-        names = ", ".join(sorted(set(named.own)))
-        report.append(("left out", f"{names}: each site keeps its own version, unless [task.packages] requires one"))
-    if excluded := sorted(set(named.excluded) - requirements.keys()):
-        report.append(("left out", f"{', '.join(excluded)}: the marker does not hold for Linux with this Python"))
+    report += _report_earlier(kept, unused, versions, installed.python)
+    report += _report_left_out(named, requirements.keys())
 
     warnings = [*draft.warnings, *_describe_unknown(imports, installed, {*requirements, *pinned})]
     return dataclasses.replace(draft, text=text, report=report, warnings=warnings)
 
 
+def _report_earlier(
+    kept: Sequence[Requirement], unused: Sequence[str], versions: Mapping[str, str], python: str
+) -> Iterator[tuple[str, str]]:
+    """Yield the summary's lines on the copied study's packages. Its author may have chosen them, so they stay."""
+    for requirement in kept:
+        version = versions.get(requirement.name)
+        if version and requirement.is_exact and not satisfies(version, requirement.specifier):
+            yield "kept", f"{requirement.label}, although {python} has {version}; --python records its versions"
+    if unused:
+        yield "kept", f"{', '.join(unused)}: no import was found; remove needless ones in [task.requirements]"
+
+
+def _report_left_out(named: NamedPackages, listed: Set[str]) -> Iterator[tuple[str, str]]:
+    if named.own:
+        names = ", ".join(sorted(set(named.own)))
+        yield "left out", f"{names}: each site keeps its own version, unless [task.packages] requires one"
+    if excluded := sorted(set(named.excluded) - listed):
+        yield "left out", f"{', '.join(excluded)}: the marker does not hold for Linux with this Python"
+    if named.options:
+        yield "left out", f"{'; '.join(named.options)}: sites install from their own index, without -e or pip's options"
+
+
 def _with_installed_version(requirement: Requirement, versions: Mapping[str, str]) -> Requirement:
     version, _, _ = versions.get(requirement.name, "").partition("+")
-    if requirement.specifier or requirement.name in _FOLLOWS_TORCH or not re.fullmatch(PUBLIC_VERSION, version):
+    if requirement.name in _FOLLOWS_TORCH:
+        return dataclasses.replace(requirement, specifier="")
+    if requirement.specifier or not re.fullmatch(PUBLIC_VERSION, version):
         return requirement
     return dataclasses.replace(requirement, specifier=f"=={version}")
 

@@ -10,13 +10,16 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.drafting.imported_modules import OWN_PACKAGES
-from appliance.protocol.requirements import Requirement, normalize_name, parse_requirement
+from appliance.protocol.requirements import PYTORCH_PART, Requirement, normalize_name, parse_requirement
 from appliance.trainer.programs.probe import satisfies
 
 _COMMENT = re.compile(r"(^|\s)#.*")
 _HASH = re.compile(r"\s--hash[=\s]\s*\S+")
 _PARTS = re.compile(r"([\w.-]+)\s*(\[[^]]*\])?\s*\(?(.*?)\)?", re.DOTALL)
-_CUDA_LIBRARY = re.compile(r"nvidia-.*-cu\d+")
+_LOCAL_VERSION = re.compile(r"(?<=\d)\+[\w.]+")
+_SITE_OPTION = re.compile(
+    r"(-[efi]|--(editable|(extra-)?index-url|find-links|trusted-host|no-index|pre|prefer-binary|(no|only)-binary))\b"
+)
 _FILE_SUFFIXES = (".whl", ".zip", ".tar.gz", ".txt")
 _PLATFORM = {
     "os_name": "posix",
@@ -40,25 +43,39 @@ class NamedPackages:
     Attributes:
         own: those that are left out because every site has its own version.
         excluded: those that are left out because their markers don't hold.
+        options: the places of the lines that are left out because they are editable installs, or choose a source.
     """
 
     requirements: dict[str, Requirement] = field(default_factory=dict)
     own: list[str] = field(default_factory=list)
     excluded: list[str] = field(default_factory=list)
+    options: list[str] = field(default_factory=list)
+    runs_program: bool = False
 
 
 def is_own_package(name: str) -> bool:
-    return name in OWN_PACKAGES or _CUDA_LIBRARY.fullmatch(name) is not None
+    return name in OWN_PACKAGES or PYTORCH_PART.fullmatch(name) is not None
 
 
-def read_named_packages(packages: Sequence[str], files: Sequence[Path]) -> NamedPackages:
+def _is_left_to_sites(name: str, *, has_version: bool, runs_program: bool) -> bool:
+    """A program has its own process, so it can have the NumPy for which its other packages were built."""
+    if PYTORCH_PART.fullmatch(name) or name.startswith("p2pfl-node"):
+        return True
+    return name in OWN_PACKAGES and not (runs_program and has_version)
+
+
+def read_named_packages(packages: Sequence[str], files: Sequence[Path], *, runs_program: bool = False) -> NamedPackages:
     """Read the files, and then ``packages``, which replace the files' versions. Raises OperatorError."""
-    named = NamedPackages()
+    named = NamedPackages(runs_program=runs_program)
     for file in files:
         for number, line in _read_lines(file):
-            _add(named, line, f"{file}, line {number}")
+            place = f"{file}, line {number}"
+            if _SITE_OPTION.match(line):
+                named.options.append(place)
+            else:
+                _add(named, line, place)
 
-    given = NamedPackages(own=named.own, excluded=named.excluded)
+    given = NamedPackages(own=named.own, excluded=named.excluded, runs_program=runs_program)
     for text in packages:
         _add(given, text, "--package")
     named.requirements |= given.requirements
@@ -103,10 +120,13 @@ def _add_requirement(named: NamedPackages, line: str) -> None:
         raise ValueError("a study can't have pip's options, because each site chooses its own index; remove the option")
 
     parts = _PARTS.fullmatch(text.strip())
-    if parts and is_own_package(normalize_name(parts[1])):
-        named.own.append(normalize_name(parts[1]))
-        return
-    if parts is None or re.search(r"[/@:\\]", text) or parts[1].endswith(_FILE_SUFFIXES):
+    has_location = re.search(r"[/@:\\]", text) is not None
+    if parts is not None:
+        has_version = bool(parts[3]) and not has_location
+        if _is_left_to_sites(normalize_name(parts[1]), has_version=has_version, runs_program=named.runs_program):
+            named.own.append(normalize_name(parts[1]))
+            return
+    if parts is None or has_location or parts[1].endswith(_FILE_SUFFIXES):
         raise ValueError("a study can't have a URL or a path; name a package of an index, such as peft==0.22.0")
 
     name, extras, version = (re.sub(r"\s", "", part) for part in parts.groups(default=""))
@@ -116,6 +136,7 @@ def _add_requirement(named: NamedPackages, line: str) -> None:
     if version[:1].isdigit():
         raise ValueError(f"write {name}=={version}")
 
+    version = _LOCAL_VERSION.sub("", version)  # such as +cu121, which each site chooses
     requirement = parse_requirement(name + extras, version)
     if earlier := named.requirements.get(requirement.name):  # pip also applies both
         requirement = _combine(earlier, requirement)

@@ -24,6 +24,11 @@ PUBLIC_VERSION = _RELEASE + _SUFFIXES
 _CLAUSE = re.compile(
     rf"(?:==|!=|<=|>=|<|>){PUBLIC_VERSION}|(?:==|!=){_RELEASE}\.\*|~={_EPOCH}[0-9]+(?:\.[0-9]+)+{_SUFFIXES}"
 )
+PYTORCH_PART = re.compile(
+    r"torch|torchvision|(pytorch-)?triton(-.+)?"
+    r"|nvidia-(cu.+|nccl|nvjitlink|nvshmem|nvtx|.+-cu[0-9]+)|cuda-(bindings|pathfinder|toolkit)"
+)
+"""These packages must come from one build, which each site has chosen for its GPU."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

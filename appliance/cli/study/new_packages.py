@@ -45,7 +45,7 @@ def record_packages(draft: Draft, out: Path, options: CodeOptions, site: LocalSi
             raise OperatorError(f"recording packages {reason}; remove --package and --requirements")
         return dataclasses.replace(draft, report=[*draft.report, ("packages", f"not recorded; that {reason}")])
 
-    named = read_named_packages(options.packages, options.requirements)
+    named = read_named_packages(options.packages, options.requirements, runs_program=task_type(study.task).runs_program)
     modules = sorted({found.module for found in imports})
     python = sys.executable
     data = Data()
@@ -65,7 +65,7 @@ def record_packages(draft: Draft, out: Path, options: CodeOptions, site: LocalSi
         answers = [at_site, *(_ask(replace(job, python=other), site) for other in _active_interpreters())]
         installed = min(answers, key=lambda answer: (bool(answer.error), count_missing(imports, answer)))
 
-    draft = with_requirements(draft, study.task, named, imports, installed)
+    draft = with_requirements(draft, study.task, named, imports, installed, refreshes=options.python is not None)
     needed = {requirement.name for requirement in recorded_requirements(parse_study(draft.text, out).task)}
     lacking = needed.difference(map(normalize_name, at_site.versions))
     return dataclasses.replace(draft, lacks_packages=draft.bundle is not None and bool(lacking))
