@@ -6,7 +6,7 @@ import os
 import pwd
 import re
 import shutil
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -14,15 +14,15 @@ from appliance.common.errors import OperatorError
 from appliance.consent.approvals import current_user
 from appliance.environments.layout import assemble
 from appliance.environments.pip_process import OWN_DISTRIBUTION, Interpreter, PackageSource, Pip
-from appliance.protocol.requirements import Requirement, normalize_name, study_requirements
+from appliance.environments.substitutes import resolve_with_substitutes
+from appliance.protocol.requirements import PYTORCH_PART, Requirement, normalize_name, study_requirements
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.study_setup.prepared_environment import Environment, EnvironmentRecord, list_distributions
 from appliance.system.files import fsync_directory, swap_directories
 from appliance.task_types.registry import task_type
 
-_ALWAYS_KEPT = re.compile(r"torch|torchvision|torchaudio|(pytorch-)?triton(-.+)?|nvidia-.+-cu[0-9]+|p2pfl-node")
-"""PyTorch's parts must come from one build, which the site has chosen for its GPU."""
+_ALWAYS_KEPT = re.compile(f"{PYTORCH_PART.pattern}|torchaudio|{OWN_DISTRIBUTION}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,10 +55,10 @@ class EnvironmentBuilder:
         kept = _find_kept_packages(self.study.task, base)
         requirements = study_requirements(self.study.task)
 
-        texts = [_pip_requirement(each, kept) for each in requirements if each.name != OWN_DISTRIBUTION]
-        if not texts:
+        wanted = [_pip_requirement(each, kept) for each in requirements if each.name != OWN_DISTRIBUTION]
+        if not wanted:
             return None
-        packages = pip.resolve(texts, kept)
+        packages = resolve_with_substitutes(pip, wanted, kept, base.versions)
         if not packages:
             return None
 
@@ -106,11 +106,11 @@ def _find_kept_packages(task: TaskSettings, base: Interpreter) -> dict[str, str]
     return {name: version for name, version in base.versions.items() if name in names}
 
 
-def _pip_requirement(requirement: Requirement, kept: dict[str, str]) -> str:
+def _pip_requirement(requirement: Requirement, kept: dict[str, str]) -> Requirement:
     """Only a pin insists on its version of a package that is kept, so that pip reports the conflict."""
     if requirement.name in kept and not requirement.is_pin:
-        return requirement.key
-    return requirement.text
+        return replace(requirement, specifier="")
+    return requirement
 
 
 def _sync_file_system(directory: Path) -> None:

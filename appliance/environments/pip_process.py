@@ -30,6 +30,14 @@ _NO_CAUSE = re.compile(
 _PIP_OPTIONS = ("--only-binary=:all:", "--no-input", "--disable-pip-version-check", "--progress-bar=off")
 
 
+class PipError(OperatorError):
+    """pip has failed. ``output`` may hold a password, so only its summary is shown."""
+
+    def __init__(self, failure: str, output: bytes) -> None:
+        super().__init__(f"{failure}: {_summarize(output)}")
+        self.output = output.decode(errors="replace")
+
+
 @dataclass(frozen=True, slots=True)
 class PackageSource:
     """A directory of wheels, or else the result of ``index_variables``."""
@@ -144,6 +152,8 @@ class Pip:
             return
 
         self._wheels = self._staging / "wheels"
+        if self._wheels.exists():  # from an earlier attempt to resolve
+            return
         self._wheels.mkdir()
         self._wheels.chmod(0o755)
         for wheel in filter(Path.is_file, self._source.wheels.glob("*.whl")):
@@ -197,7 +207,7 @@ class Pip:
             os.close(write_fd)
 
         if result.returncode != 0:
-            raise OperatorError(f"{failure}: {_summarize(result.stdout + result.stderr)}")
+            raise PipError(failure, result.stdout + result.stderr)
         return result.stdout
 
 
@@ -213,10 +223,18 @@ def _read_candidate(candidate: _Candidate) -> InstalledPackage:
     return InstalledPackage(name=name, version=candidate.metadata.version, sha256=sha256)
 
 
+def _shorten(line: str) -> str:
+    """Keep both ends of a long line, because a list of versions ends with the newest."""
+    if len(line) <= _MAX_LINE_LENGTH:
+        return line
+    half = _MAX_LINE_LENGTH // 2
+    return f"{line[:half]} ... {line[-half:]}"
+
+
 def _summarize(output: bytes) -> str:
     """Return the last lines that pip has printed about a failure, as one line and without passwords."""
     text = _URL_SECRETS.sub("", output.decode(errors="replace"))
     lines = [line.strip().removeprefix("ERROR: ") for line in text.splitlines()]
-    causes = [line[:_MAX_LINE_LENGTH] for line in lines if line and not _NO_CAUSE.match(line)]
+    causes = [_shorten(line) for line in lines if line and not _NO_CAUSE.match(line)]
     summary = "; ".join(causes[-_MAX_ERROR_LINES:])
     return summary.replace("The user requested (constraint)", "this site keeps its own")

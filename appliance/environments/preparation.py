@@ -39,6 +39,7 @@ class Preparation(NamedTuple):
 
     environment: Environment | None
     has_changed: bool
+    has_new_packages: bool = False
 
 
 def require_may_prepare(site: LocalSite, config: Config) -> None:
@@ -65,19 +66,27 @@ def prepare_study(config: Config, study: Study, source: PackageSource, weights: 
             return Preparation(environment, install_weights(study.task, weights, prepared))
 
         python = study_python(config, study)
-        user = None
-        if prepared == INSTALLED_PREPARED_DIR:
-            _require_unchangeable_by_services(python)
-            user = find_service_user(INSTALLER_USER)
-        builder = EnvironmentBuilder(
-            study=study, python=python, directory=directory, staging=staging, source=source, user=user
-        )
+        try:
+            user = None
+            if prepared == INSTALLED_PREPARED_DIR:
+                _require_unchangeable_by_services(python)
+                user = find_service_user(INSTALLER_USER)
+            builder = EnvironmentBuilder(
+                study=study, python=python, directory=directory, staging=staging, source=source, user=user
+            )
+            environment = builder.build()
+        except OperatorError as error:
+            if not weights:
+                raise
+            install_weights(study.task, weights, prepared)  # the site may get its packages in another way
+            raise OperatorError(f"the pinned files are installed, but {error}") from None
 
         # The environment is published last, so that wrong weights leave nothing behind.
-        environment = builder.build()
         has_new_weights = install_weights(study.task, weights, prepared)
         has_new_environment = builder.commit()
-        return Preparation(environment, has_new_weights or has_new_environment)
+        return Preparation(
+            environment, has_new_weights or has_new_environment, has_new_packages=environment is not None
+        )
 
 
 def remove_unused(config: Config, tasks: Sequence[TaskSettings]) -> list[Path]:
@@ -99,6 +108,17 @@ def remove_unused(config: Config, tasks: Sequence[TaskSettings]) -> list[Path]:
                 removed.append(directory)
         removed += remove_unused_weights(tasks, prepared)
     return removed
+
+
+def remove_environment(config: Config, task: TaskSettings) -> list[Path]:
+    """Remove a task's environment, and return its path if it had one. Raises OperatorError."""
+    directory = environment_directory(config, task, default_python(config))
+    if directory is None or not directory.exists():
+        return []
+
+    with _locked_staging(prepared_directory(config).absolute()) as staging:
+        directory.rename(staging / directory.name)
+    return [directory]
 
 
 def _require_unchangeable_by_services(python: str) -> None:

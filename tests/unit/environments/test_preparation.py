@@ -23,11 +23,12 @@ from appliance.config.prepared import prepared_directory
 from appliance.environments import preparation
 from appliance.environments.pip_process import PackageSource
 from appliance.environments.pip_settings import index_variables
-from appliance.environments.preparation import prepare_study, remove_unused
+from appliance.environments.preparation import prepare_study, remove_environment, remove_unused
 from appliance.jobs.site_python import prepared_config
 from appliance.protocol.settings import Cluster, Data, Identity, TaskSettings
 from appliance.protocol.study import Study
 from appliance.study_setup.prepared_environment import outdated_warning
+from appliance.study_setup.prepared_weights import weights_directory
 from tests.unit.environments.wheels import write_wheel
 
 pytestmark = pytest.mark.slow
@@ -125,10 +126,41 @@ def test_studies_get_their_own_versions_and_the_sites_pytorch(site):
     assert site.python(first) == site.base / "bin/python"
     assert site.python(second).exists()
 
+    assert remove_environment(site.config, second.task)
+    assert site.python(second) == site.base / "bin/python"
+
+
+def test_missing_version_gives_way_to_the_sites_or_the_nearest_unless_it_is_pinned(site):
+    site.add_to_base("own", "0.5")
+    for version in ("1.9", "2.0.4", "2.1", "3.0"):
+        write_wheel(site.wheels, "toy", version)
+    study = needing(own="1.0", toy="2.0.3")
+
+    site.prepare(study)
+    assert run(site.python(study), "import own, toy; print(own.VERSION, toy.VERSION)") == "0.5 2.0.4"
+    with pytest.raises(OperatorError, match="toy"):
+        site.prepare(changed(needing(), packages={"toy": "2.0.3"}))
+
+
+@pytest.mark.release
+def test_version_that_needs_another_pytorch_gives_way(site):
+    write_wheel(site.wheels, "toy", "1.0")
+    write_wheel(site.wheels, "toy", "2.0", requires=["torch>=9"])
+    [package] = site.prepare(needing(toy="2.0")).environment.record.packages
+    assert package.version == "1.0"
+
+
+def test_absent_package_is_an_error_but_the_weights_are_installed(site, tmp_path):
+    (tmp_path / "model").write_text("x")
+    study = changed(needing(toy="1.0"), files={"model": compute_digest(b"x")})
+    with pytest.raises(OperatorError, match="toy"):
+        site.prepare(study, [tmp_path / "model"])
+    assert (weights_directory(study.task, site.prepared) / "model").exists()
+
 
 @pytest.mark.release
 def test_site_with_all_packages_gets_no_environment(site):
-    assert site.prepare(needing(torch="2.0")) == (None, False)
+    assert site.prepare(needing(torch="2.0")) == (None, False, False)
 
 
 @pytest.mark.release
