@@ -54,7 +54,7 @@ def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) 
     if directory is not None and configs:
         text = (
             f"this run reads the pinned files from {directory}. The trainer does not, so install them "
-            f"with p2pfl-node study prepare {study.name} --weights {directory}"
+            f"with p2pfl-node study prepare {study_file} --weights {directory}"
         )
         click.echo(format_warning(text), err=True)
     return directory

@@ -1,5 +1,7 @@
 """``p2pfl-node study files``: shows and removes the workspaces and the trainer's caches."""
 
+import contextlib
+import glob
 import os
 import re
 import shlex
@@ -17,6 +19,7 @@ from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.config.config import load
+from appliance.config.prepared import prepared_directory
 from appliance.jobs.local_site import LocalSite
 
 if TYPE_CHECKING:
@@ -55,6 +58,8 @@ def files(file: Path, paths: tuple[str, ...], *, yes: bool) -> None:
         _print_items(site, items)
     else:
         click.echo("this site has no workspaces and no caches")
+    if not paths:
+        _print_prepared(site)
 
 
 def print_remaining_files(file: Path, study: str | None = None) -> None:
@@ -66,6 +71,7 @@ def print_remaining_files(file: Path, study: str | None = None) -> None:
         click.echo(format_warning(f"the workspaces and caches can't be listed: {error}"), err=True)
         return
 
+    _print_prepared(site)
     if found.items is None:
         click.echo(f"Workspaces stay in {escape_unprintable(found.workspaces)}. To see or remove them, and the caches:")
         click.echo(f"  sudo p2pfl-node study files{config_argument()}")
@@ -80,6 +86,21 @@ def print_remaining_files(file: Path, study: str | None = None) -> None:
         _print_items(site, items[:_MAX_NOTICE_ITEMS], study)
     if len(items) > _MAX_NOTICE_ITEMS:
         click.echo(f"Without --remove, that command lists {len(items) - _MAX_NOTICE_ITEMS} more.")
+
+
+def _print_prepared(site: LocalSite) -> None:
+    prepared = prepared_directory(load(site.file)).absolute()
+    if not glob.glob("*/*", root_dir=prepared):
+        return
+
+    size = 0
+    for directory, _, names in os.walk(prepared):  # it skips what this user can't read
+        for name in names:
+            with contextlib.suppress(OSError):  # a preparation may be running
+                size += os.lstat(os.path.join(directory, name)).st_size
+    sudo = "sudo " if site.is_installed else ""
+    click.echo(f"Prepared packages and pinned files take at least {format_size(size)} in {prepared}.")
+    click.echo(f"To remove those that no study needs: {sudo}p2pfl-node study prune{config_argument()}")
 
 
 def _is_workspace_of(study: str, item: "StoredItem") -> bool:

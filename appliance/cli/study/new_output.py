@@ -76,7 +76,7 @@ def review_and_write(
 
     preparation = None
     if draft.lacks_packages or lacks_files:
-        preparation = _prepare_command(draft, study, out)
+        preparation = _prepare_command(draft, study, out, shlex.quote(str(out)))
     _print_next_steps(study, out, site, preparation)
 
 
@@ -123,21 +123,21 @@ def _files_directory(draft: Draft, study: Study, out: Path) -> str:
     return "" if directory is None else shlex.quote(directory.name)
 
 
-def _prepare_command(draft: Draft, study: Study, out: Path) -> str | None:
+def _prepare_command(draft: Draft, study: Study, out: Path, target: str) -> str | None:
     """Return the arguments that install a bundle's packages and pinned files; None if it needs neither."""
     directory = _files_directory(draft, study, out)
     has_packages = bool(study.task.requirements or study.task.packages)
     if not study.task.bundle or not (directory or has_packages):
         return None
     if directory:
-        return f"study prepare {study.name} --weights {directory}"
-    return f"study prepare {study.name}"
+        return f"study prepare {target} --weights {directory}"
+    return f"study prepare {target}"
 
 
 def _print_site_advice(draft: Draft, study: Study, out: Path, site: LocalSite) -> None:
     """Say how the sites get the packages and the files that the study's code loads."""
     directory = _files_directory(draft, study, out)
-    preparation = _prepare_command(draft, study, out)
+    preparation = _prepare_command(draft, study, out, study.name)
     if _is_analyst(site):
         if directory:
             click.echo(wrap(f"Give {directory} to each site's administrator, who installs the pinned files."))
@@ -330,10 +330,9 @@ def _print_next_steps(study: Study, out: Path, site: LocalSite, preparation: str
     heading = f"Wrote {out}. Next:"
     commands = list(_next_commands(study, out, site))
     if preparation and site.config is not None and not _is_analyst(site):
-        # Only a study that the node knows can be prepared, and its start already runs the code.
-        digest = f"--digest {short_digest(study.digest)}"
-        steps = [f"study propose {out}", f"{preparation} {digest}", f"study approve {study.name} {digest}"]
-        commands = [f"{program_command()} {step}{config_argument()}" for step in steps]
+        # The preparation includes the check. It comes first, because a start already runs the code.
+        prepare = f"{program_command()} {preparation} --digest {short_digest(study.digest)}{config_argument()}"
+        commands = [prepare, commands[-1]]
 
     line = f"{heading} {commands[0]}"
     if len(commands) == 1 and len(line) <= WIDTH:

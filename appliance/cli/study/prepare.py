@@ -1,13 +1,16 @@
 """``p2pfl-node study prepare`` and ``study prune``: a site's packages and pinned files for its studies."""
 
 import os
+import shlex
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import msgspec
 from msgspec import Struct
 
+from appliance.cli.shared.bundles import require_local_bundle
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_option, with_config
@@ -22,17 +25,26 @@ from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import config_for_study
 from appliance.environments.pip_process import PackageSource
 from appliance.environments.pip_settings import index_variables
-from appliance.environments.preparation import Preparation, prepare_study, remove_unused, require_may_prepare
+from appliance.environments.preparation import (
+    Preparation,
+    prepare_study,
+    remove_environment,
+    remove_unused,
+    require_may_prepare,
+)
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.site_python import prepared_config
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.requirements import study_requirements
 from appliance.protocol.study import Study
 from appliance.readiness.dry_run import DryRunJob
 from appliance.readiness.request import StudyStart
+from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.prepared_environment import InstalledPackage
 from appliance.study_setup.prepared_weights import weights_directory
+from appliance.study_setup.study_file import load_study
 from appliance.task_types.registry import task_type
 
 _SEVERAL_INDEXES = (
@@ -41,6 +53,15 @@ _SEVERAL_INDEXES = (
 )
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+class _Target(NamedTuple):
+    """The study that the argument NAME stands for. A draft's file has no ``details``, but its ``bundle``."""
+
+    argument: str
+    study: Study
+    details: StudyDetails | None = None
+    bundle: Bundle | None = None
 
 
 class _Report(Struct, frozen=True, kw_only=True):
@@ -91,6 +112,7 @@ def prepare(
 
     The packages go into an environment that reuses the site's PyTorch. The trainer uses it without a restart.
     A package can do all that the study's code can, so this needs the study's approval, its digest, or a confirmation.
+    NAME may be a study file, for a study that has not been started.
     """
     if wheels is not None and index_url:
         raise click.UsageError("give either --wheels or --index-url")
@@ -100,31 +122,49 @@ def prepare(
     config = load(file)
     site = LocalSite(file=file, config=config)
     require_may_prepare(site, config)
-    details = NodeApi(config.state).study(name, archived=True)
-    study = details.study
-    _require_consent(study, name, Approvals.of_node(file, config.studies), digest)
+    target = _find_target(config, name)
+    study = target.study
+    _require_consent(target, Approvals.of_node(file, config.studies), digest)
 
     source = PackageSource(wheels=wheels)
     if wheels is None:
         source = PackageSource(variables=index_variables(index_url))
     with show_progress(f"preparing {study.name}"):
         preparation = prepare_study(config, study, source, weights)
-    if preparation.has_changed and preparation.environment and "PIP_EXTRA_INDEX_URL" in source.variables:
+    if preparation.has_new_packages and "PIP_EXTRA_INDEX_URL" in source.variables:
         click.echo(format_warning(_SEVERAL_INDEXES), err=True)
 
     directory = weights_directory(study.task, prepared_directory(config).absolute())
     pinned = str(directory) if directory.is_dir() else None
     if as_json:
-        _print_json(site, config, details, preparation, pinned)
+        _print_json(site, config, target, preparation, pinned)
         return
 
     _print_preparation(study, preparation, pinned)
-    click.echo(_check(site, config, details))
+    click.echo(_check(site, config, target, preparation))
 
 
-def _require_consent(study: Study, name: str, approvals: Approvals, digest: str) -> None:
+def _find_target(config: Config, name: str) -> _Target:
+    if "/" in name or ("." in name and os.path.isfile(name)):
+        study = load_study(Path(name))
+        return _Target(name, study, bundle=require_local_bundle(study, Path(name)))
+
+    try:
+        details = NodeApi(config.state).study(name, archived=True)
+    except OperatorError as error:
+        if os.path.isfile(f"{name}.toml"):
+            raise OperatorError(f"{error}; for the draft, name its file, {name}.toml") from None
+        raise
+    return _Target(name, details.study, details)
+
+
+def _require_consent(target: _Target, approvals: Approvals, digest: str) -> None:
     """Only the digest of this very study counts, since that covers its packages. The node's word counts for nothing."""
+    study = target.study
+    name = target.argument
     review = with_config(f"p2pfl-node study show {name}")
+    if target.details is None:
+        review = f"the file and its code, whose digest is {short_digest(study.digest)}"
     if approvals.is_refused(study.digest):
         raise OperatorError(f"this site has refused the study {name}; to reverse that, approve it after {review}")
 
@@ -168,21 +208,19 @@ def _print_preparation(study: Study, preparation: Preparation, pinned: str | Non
         click.echo(f"Its pinned files are in {pinned}")
 
 
-def _print_json(
-    site: LocalSite, config: Config, details: StudyDetails, preparation: Preparation, pinned: str | None
-) -> None:
+def _print_json(site: LocalSite, config: Config, target: _Target, preparation: Preparation, pinned: str | None) -> None:
     """Check the study, and print the report even if that fails."""
     failure = None
     try:
-        text = _check(site, config, details)
+        text = _check(site, config, target, preparation)
     except OperatorError as error:
         failure = error
         text = str(error)
 
     environment = preparation.environment
     report = _Report(
-        study=details.study.name,
-        digest=details.study.digest,
+        study=target.study.name,
+        digest=target.study.digest,
         changed=preparation.has_changed,
         python=None if environment is None else str(environment.python),
         packages=[] if environment is None else environment.record.packages,
@@ -195,49 +233,69 @@ def _print_json(
         raise failure
 
 
-def _check(site: LocalSite, config: Config, details: StudyDetails) -> str:
+def _check(site: LocalSite, config: Config, target: _Target, preparation: Preparation) -> str:
     """Try the study on this site's data, and return the report. Raises OperatorError."""
-    study = details.study
+    study = target.study
     if not study.includes(config.node):
         return "The study was not run, because this site is not in privacy.sites."
     if task_type(study.task).is_started_by_site:
         return "The study was not run, because this site starts its script itself."
 
-    api = NodeApi(config.state)
+    bundle = target.bundle
+    if target.details is None:
+        start = StartCheck.observe(config).find_start(study)
+    else:
+        api = NodeApi(config.state)
+        start = StudyStart.of_details(target.details, config.node, api.studies(archived=True))
+        if study.task.bundle:
+            bundle = api.bundle(study.task.bundle)
+
     job = DryRunJob(
         config=prepared_config(config_for_study(site.file, config, study), study),
         study=study,
-        bundle=api.bundle(study.task.bundle) if study.task.bundle else None,
-        start=StudyStart.of_details(details, config.node, api.studies(archived=True)),
+        bundle=bundle,
+        start=start,
     )
     try:
         result = run_job(job, site, digest=study.digest)
         if result.exclusion:
             raise OperatorError(result.exclusion)
     except OperatorError as error:
-        raise OperatorError(f"this site can't run the study {study.name} yet: {error}") from None
+        text = f"this site can't run the study {study.name} yet: {error}"
+        if preparation.environment is not None:
+            command = with_config(f"p2pfl-node study prune {shlex.quote(target.argument)}")
+            text += f". If the installed packages are the cause, return to the site's own with {command}"
+        raise OperatorError(text) from None
     return f"This site can run the study {study.name}.\n{escape_lines(result.report)}"
 
 
 @click.command(
     cls=Command,
     short_help="Remove the prepared files that no study needs.",
-    examples={"Free the space of deleted studies": "sudo p2pfl-node study prune"},
+    examples={
+        "Free the space of deleted studies": "sudo p2pfl-node study prune",
+        "Run a study with the site's own packages again": "sudo p2pfl-node study prune letters",
+    },
 )
 @config_option
+@click.argument("name", default="")
 @json_option
-def prune(file: Path, *, as_json: bool) -> None:
+def prune(file: Path, name: str, *, as_json: bool) -> None:
     """Remove the environments and pinned files of study prepare that only deleted or refused studies have used.
 
     A finished or archived study keeps them, because model export may need them.
+    With NAME, remove only that study's environment. All studies that share it return to the site's own packages.
     """
     config = load(file)
     require_may_prepare(LocalSite(file=file, config=config), config)
-    approvals = Approvals.of_node(file, config.studies)
-    studies = [details.study for details in NodeApi(config.state).studies(archived=True, proposed=True)]
-    tasks = [study.task for study in studies if not approvals.is_refused(study.digest)]
+    if name:
+        paths = remove_environment(config, _find_target(config, name).study.task)
+    else:
+        approvals = Approvals.of_node(file, config.studies)
+        studies = [details.study for details in NodeApi(config.state).studies(archived=True, proposed=True)]
+        paths = remove_unused(config, [study.task for study in studies if not approvals.is_refused(study.digest)])
 
-    removed = [str(path) for path in remove_unused(config, tasks)]
+    removed = [str(path) for path in paths]
     if as_json:
         click.echo(msgspec.json.encode({"changed": bool(removed), "removed": removed}))
         return

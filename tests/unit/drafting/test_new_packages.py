@@ -17,6 +17,7 @@ from appliance.jobs.local_site import LocalSite
 from appliance.protocol.requirements import normalize_name
 from appliance.study_setup.study_file import load_study
 from tests.unit.drafting.test_new_weights import CONFIG, make_cluster, new, run, write
+from tests.unit.environments.wheels import write_wheel
 
 SCRIPT = """\
 import numpy as np
@@ -109,8 +110,15 @@ timm==0.1; python_version < "3.9"
 timm==1.0; python_full_version >= '3.9.1' and (os_name == 'nt' or os_name == 'posix')
 einops>=0.7
 einops<1
+--extra-index-url https://example.invalid/cpu
+-e /src/project
+nvidia-cublas==13.0.0.19
+cuda-bindings==13.0.3
+numpy==1.26.4
+torch-scatter==2.1.2+pt24cu121
 accelerate"""
-    expected = ["peft==0.22.0", "monai[nibabel,tqdm]>=1.4,<2", "timm==1.0", "einops>=0.7,<1", "accelerate"]
+    expected = ["peft==0.22.0", "monai[nibabel,tqdm]>=1.4,<2", "timm==1.0", "einops>=0.7,<1"]
+    expected += ["torch-scatter==2.1.2", "accelerate"]
     assert named(text.replace("\n", "\r\n").encode(encoding)) == expected
 
 
@@ -121,12 +129,10 @@ accelerate"""
         ("git+https://example.invalid/x", "URL"),
         ("./x", "path"),
         ("x-1-py3-none-any.whl", "path"),
-        ("--index-url https://user:secret@example.invalid", "option"),
-        ("-e .", "option"),
+        ("--proxy https://user:secret@example.invalid", "option"),
         ("x --no-binary x", "option"),
         ("-r other.txt", "repeat"),
         ("x=1.0", "version"),
-        ("x==1.0+cpu", "version"),
         ("x; extra == 'a'", "marker"),
         ("first==2", "two versions"),
     ],
@@ -154,6 +160,25 @@ def test_versions_come_from_the_active_environment_if_the_site_lacks_the_package
 
     new("--from", "s.toml", "--package", "space-used>=2", name="copy")
     assert recorded("copy") == {**recorded(), "space-used": ">=2"}
+
+
+@pytest.mark.slow
+def test_copy_names_a_changed_version_and_records_it_with_python(monkeypatch):
+    install(make_environment(), "adapters", "2", "adapters.py")
+    monkeypatch.setenv("VIRTUAL_ENV", str(Path("env").absolute()))
+    new("src/train.py", "--package", "adapters==1")
+
+    assert "although" in new("--from", "s.toml", name="same")
+    assert recorded("same") == {"adapters": "1"}
+    new("--from", "s.toml", "--python", "env/bin/python", name="newer")
+    assert recorded("newer") == {"adapters": "2"}
+
+
+@pytest.mark.slow
+def test_script_gets_the_numpy_that_its_author_names():
+    write({"r.txt": "numpy==1.26.4\nscipy\ntorch==2.5.1\ntorchaudio==2.5.1+cu121\n"})
+    new("src/train.py", "--requirements", "r.txt")
+    assert recorded() == {"numpy": "1.26.4", "torchaudio": ""}
 
 
 @pytest.mark.slow
@@ -209,11 +234,25 @@ def test_analyst_is_only_told_to_propose(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("package", "steps"), [("pytest", ["check", "start"]), ("absent", ["propose", "prepare", "approve"])]
-)
+@pytest.mark.parametrize(("package", "steps"), [("pytest", ["check", "start"]), ("absent", ["prepare", "start"])])
 def test_next_steps_prepare_a_site_that_lacks_a_package(package, steps):
     make_cluster()
     _, _, advice = new("src/train.py", "--package", package, *CONFIG).partition("Next:")
     assert re.findall(r"p2pfl-node (?:study )?(\w+)", advice) == steps
-    assert advice.count(f"--digest {short_digest(load_study(Path('s.toml')).digest)}") == 2 * ("prepare" in steps)
+    assert advice.count(f"--digest {short_digest(load_study(Path('s.toml')).digest)}") == steps.count("prepare")
+
+
+@pytest.mark.slow
+def test_draft_is_prepared_before_its_start_and_a_harmful_environment_is_removed():
+    make_cluster()
+    write_wheel(Path("wheels"), "iniconfig", "0.1")
+    write({"src/train.py": f"from iniconfig import IniConfig\n{SCRIPT}"})
+    output = new("src/train.py", "--package", "iniconfig==0.1", "--package", "absent", *CONFIG)
+    write_wheel(Path("wheels"), "absent", "1")
+
+    advised = re.search(r"study prepare s.toml --digest \S+", output)[0].split()
+    assert "study prune s.toml" in run(*advised, "--wheels", "wheels", *CONFIG, status=1)
+    run("check", "s.toml", *CONFIG, status=1)
+    assert "study prune" in run("study", "files", *CONFIG)
+    run("study", "prune", "s.toml", *CONFIG)
+    run("check", "s.toml", *CONFIG)

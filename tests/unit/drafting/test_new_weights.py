@@ -101,7 +101,7 @@ def test_site_without_the_same_bytes_is_told_its_directory_and_may_copy_them_the
 
     write({"code/model/start.txt": "other"})
     assert "code/model/start.txt has sha256:" in run("check", "s.toml", *CONFIG, status=1)
-    assert "study propose" in new(*BUNDLE, "--weights", "src/model", "--force", *CONFIG)
+    assert "study prepare s.toml" in new(*BUNDLE, "--weights", "src/model", "--force", *CONFIG)
     assert Path("code/model/start.txt").read_text() == "other"
 
     shutil.rmtree("code/model")
