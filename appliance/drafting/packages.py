@@ -52,7 +52,9 @@ def with_requirements(
     if refreshes:
         found |= {name for name, earlier in requirements.items() if earlier.is_exact and name in versions}
     kept = [earlier for name, earlier in requirements.items() if name not in {*found, *named.requirements}]
-    unused = sorted(requirements.keys() - imported - named.requirements.keys())
+    unused = []
+    if not count_missing(imports, installed):  # otherwise a missing module may be theirs
+        unused = sorted(requirements.keys() - imported - named.requirements.keys())
     for name in found:
         requirement = dataclasses.replace(requirements.get(name, Requirement(name=name)), specifier="")
         requirements[name] = _with_installed_version(requirement, versions)

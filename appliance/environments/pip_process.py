@@ -24,8 +24,12 @@ _MAX_ERROR_LINES = 10
 _MAX_LINE_LENGTH = 400
 _URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|\?[^\s'\"]+")
 _NO_CAUSE = re.compile(
-    r"Requirement already|Collecting|Processing|Downloading|Using cached|Looking in links|INFO:"  # progress
+    r"Requirement already|Collecting|Processing|Downloading|Using cached|Looking in links|INFO:|Ignored the following yanked"  # progress
     r"|The conflict is|To fix this|[12]\. |ResolutionImpossible"  # advice for a project's author
+)
+_WHEELS_REMEDY = (
+    "Only wheels count. If the index has only a package's source, build it on another machine with "
+    "pip wheel -w DIR PACKAGE..., which runs its code, and pass --wheels DIR"
 )
 _PIP_OPTIONS = ("--only-binary=:all:", "--no-input", "--disable-pip-version-check", "--progress-bar=off")
 
@@ -34,7 +38,10 @@ class PipError(OperatorError):
     """pip has failed. ``output`` may hold a password, so only its summary is shown."""
 
     def __init__(self, failure: str, output: bytes) -> None:
-        super().__init__(f"{failure}: {_summarize(output)}")
+        message = f"{failure}: {_summarize(output)}"
+        if b"No matching distribution" in output:
+            message += f". {_WHEELS_REMEDY}"
+        super().__init__(message)
         self.output = output.decode(errors="replace")
 
 

@@ -187,6 +187,7 @@ def test_missing_module_is_named_until_a_package_has_its_name():
     assert not recorded()
     assert "warning" not in new("src/train.py", "--force", "--package", "adapters==3")
     assert recorded() == {"adapters": "3"}
+    assert "no import was found" not in new("--from", "s.toml", name="copy")
     assert "--python" in new("src/train.py", "--force", "--python", "/bin/false", status=1)
 
 

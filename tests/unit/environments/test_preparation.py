@@ -153,7 +153,7 @@ def test_version_that_needs_another_pytorch_gives_way(site):
 def test_absent_package_is_an_error_but_the_weights_are_installed(site, tmp_path):
     (tmp_path / "model").write_text("x")
     study = changed(needing(toy="1.0"), files={"model": compute_digest(b"x")})
-    with pytest.raises(OperatorError, match="toy"):
+    with pytest.raises(OperatorError, match=r"toy.*pip wheel"):
         site.prepare(study, [tmp_path / "model"])
     assert (weights_directory(study.task, site.prepared) / "model").exists()
 
