@@ -24,7 +24,8 @@ _MAX_ERROR_LINES = 10
 _MAX_LINE_LENGTH = 400
 _URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|\?[^\s'\"]+")
 _NO_CAUSE = re.compile(
-    r"Requirement already|Collecting|Processing|Downloading|Using cached|Looking in links|INFO:|Ignored the following yanked"  # progress
+    r"Requirement already|Collecting|Processing|Downloading|Using cached|Looking in links|INFO:"  # progress
+    r"|Ignored the following yanked"
     r"|The conflict is|To fix this|[12]\. |ResolutionImpossible"  # advice for a project's author
 )
 _WHEELS_REMEDY = (
