@@ -220,6 +220,7 @@ def test_check_names_the_command_that_installs_a_missing_module():
     write({"src/train.py": "import adapters"})
     new("src/train.py", "--package", "adapters", *CONFIG)
     assert "study prepare s" in run("check", "s.toml", *CONFIG, status=1)
+    assert "study prepare" in run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)
 
 
 @pytest.mark.slow
