@@ -38,7 +38,7 @@
       failed_when: false
 
     - name: Upload the wheels and the weights
-      when: p2pfl_node_tried.rc | default(1) != 0
+      when: p2pfl_node_needs_installation | bool
       ansible.builtin.copy:
         src: "{{ item.value | expanduser | realpath }}/"
         dest: "{{ p2pfl_node_upload.path }}/{{ item.key }}/"
@@ -49,7 +49,7 @@
       changed_when: false
 
     - name: Install the packages and the weights, and check the study
-      when: p2pfl_node_tried.rc | default(1) != 0
+      when: p2pfl_node_needs_installation | bool
       ansible.builtin.command:
         argv: "{{ p2pfl_node_prepare_command + p2pfl_node_source_options }}"
       register: p2pfl_node_prepared

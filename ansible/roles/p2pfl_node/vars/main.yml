@@ -61,6 +61,10 @@ p2pfl_node_named_studies: "{{ p2pfl_node_listing.stdout | from_json | selectattr
 p2pfl_node_named_study: "{{ p2pfl_node_named_studies | first }}"
 p2pfl_node_uploads: "{{ {'wheels': p2pfl_node_wheels, 'weights': p2pfl_node_weights} | dict2items | selectattr('value') }}"
 p2pfl_node_prepare_command: [p2pfl-node, study, prepare, "{{ p2pfl_node_study_name }}", --digest, "{{ p2pfl_node_study_digits }}", --json]
+# Without an environment, the first attempt may have passed with the site's own versions instead of the study's.
+p2pfl_node_needs_installation: >-
+  {{ p2pfl_node_tried.rc | default(1) != 0
+     or (p2pfl_node_wheels != '' and (p2pfl_node_tried.stdout | from_json).python is none) }}
 p2pfl_node_source_options: >-
   {%- set found = [] -%}
   {%- for upload in p2pfl_node_uploads -%}
