@@ -1,9 +1,11 @@
 """Chooses other versions where pip can't install the recorded ones. Only a pin insists on its version."""
 
 import dataclasses
+import logging
 import re
 from collections.abc import Collection, Sequence
 
+from appliance.common.wrapping import format_warning
 from appliance.environments.pip_process import Pip, PipError
 from appliance.protocol.requirements import PUBLIC_VERSION, Requirement, normalize_name
 from appliance.study_setup.prepared_environment import InstalledPackage
@@ -13,6 +15,8 @@ _NOT_FOUND = re.compile(r"satisfies the requirement ([\w.-]+)\S* \(from versions
 _CONFLICT = re.compile(
     r"Cannot install (.+) because|\(from (\S+)\) \(from versions|'(\S+)' requires a different Python"
 )
+
+log = logging.getLogger(__name__)
 
 
 def resolve_with_substitutes(
@@ -28,10 +32,24 @@ def resolve_with_substitutes(
             substitute = _find_substitute(error.output, flexible, installed)
             if substitute is None:
                 raise
+            notice = _describe_substitution(wanted[substitute.name], error.output)
+            log.warning("%s", format_warning(notice))
 
         if wanted[substitute.name] not in requirements:
             substitute = dataclasses.replace(substitute, specifier="")
         wanted[substitute.name] = substitute
+
+
+def _describe_substitution(requirement: Requirement, output: str) -> str:
+    missing = _NOT_FOUND.search(output)
+    if missing is None:
+        return f"{requirement.label} does not fit this site's Python or PyTorch, or another package; trying any version"
+    if missing[2] == "none":
+        return (
+            f"pip finds no wheel of {requirement.name} at all, so this site keeps its own version. "
+            "If the index should have it, check that the index answers"
+        )
+    return f"pip finds no wheel of {requirement.label}; trying another version"
 
 
 def _find_substitute(output: str, flexible: dict[str, Requirement], installed: Collection[str]) -> Requirement | None:

@@ -32,6 +32,7 @@ from appliance.environments.preparation import (
     remove_unused,
     require_may_prepare,
 )
+from appliance.jobs.consent import ConsentError
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.site_python import prepared_config
 from appliance.protocol.bundle import Bundle
@@ -204,6 +205,8 @@ def _print_preparation(study: Study, preparation: Preparation, pinned: str | Non
     if preparation.environment is not None:
         packages = ", ".join(f"{each.name}=={each.version}" for each in preparation.environment.record.packages)
         click.echo(wrap(f"Its environment has {packages}.", indent=2))
+        if not preparation.has_changed:
+            click.echo("To install other wheels, first remove it with p2pfl-node study prune NAME.")
     if pinned is not None:
         click.echo(f"Its pinned files are in {pinned}")
 
@@ -260,6 +263,9 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
         result = run_job(job, site, digest=study.digest)
         if result.exclusion:
             raise OperatorError(result.exclusion)
+    except ConsentError:  # a draft has the code of another member's study
+        command = with_config(f"p2pfl-node check {shlex.quote(target.argument)}")
+        raise OperatorError(f"{study.name} is prepared, but its code needs further consent; run {command}") from None
     except OperatorError as error:
         text = f"this site can't run the study {study.name} yet: {error}"
         if preparation.environment is not None:

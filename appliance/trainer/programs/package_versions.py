@@ -26,6 +26,8 @@ def with_prepare_advice(text: str, study: Study) -> str:
 
 def add_remedy(error: str, study: Study) -> str:
     """Return an error's text with the study's own command, if ``study prepare`` may correct it."""
+    if f"study prepare {study.name}" in error:
+        return error
     if "ModuleNotFoundError" in error or "task.packages: " in error:  # only the text of a program's error is known
         return with_prepare_advice(error, study)
     return error.replace("study prepare NAME", f"study prepare {study.name}")

@@ -156,7 +156,7 @@ class ProgramRunner:
             raise
         except OperatorError as error:
             log.warning("study %s: %s", study.name, error)
-            site.fail(str(error), order.number)
+            site.fail(add_remedy(str(error), study), order.number)
             return
         finally:
             self._kill_orphans()

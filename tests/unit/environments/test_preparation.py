@@ -130,7 +130,7 @@ def test_studies_get_their_own_versions_and_the_sites_pytorch(site):
     assert site.python(second) == site.base / "bin/python"
 
 
-def test_missing_version_gives_way_to_the_sites_or_the_nearest_unless_it_is_pinned(site):
+def test_missing_version_gives_way_to_the_sites_or_the_nearest_unless_it_is_pinned(site, caplog):
     site.add_to_base("own", "0.5")
     for version in ("1.9", "2.0.4", "2.1", "3.0"):
         write_wheel(site.wheels, "toy", version)
@@ -138,6 +138,9 @@ def test_missing_version_gives_way_to_the_sites_or_the_nearest_unless_it_is_pinn
 
     site.prepare(study)
     assert run(site.python(study), "import own, toy; print(own.VERSION, toy.VERSION)") == "0.5 2.0.4"
+    own, toy = [record.getMessage() for record in caplog.records]
+    assert "own" in own
+    assert "2.0.3" in toy
     with pytest.raises(OperatorError, match="toy"):
         site.prepare(changed(needing(), packages={"toy": "2.0.3"}))
 
