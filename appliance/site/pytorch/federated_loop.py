@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site.client import Site
-from appliance.site.payloads import to_count, to_number
-from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore, forked_random_state
+from appliance.site.payloads import to_count
+from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
+from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices, format_names, print_line
 from appliance.site.pytorch.optimizer_state import PendingGradients, find_outside_parameters
@@ -22,12 +23,9 @@ from appliance.site.pytorch.schedules import Schedule
 from appliance.site.pytorch.script_module import LocalTensors, ScriptModule
 from appliance.site.script_metadata import ScriptMetadata, digest_value
 from appliance.site.work import Work
-from appliance.system.steps import counting_forward_passes
 
 PROGRESS_INTERVAL_S = 0.25
 """A loop over steps reports to the node at most this often."""
-
-Evaluate = Callable[[], Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,9 +54,7 @@ class FederatedLoop:
     ) -> None:
         """``trainer_state`` has further objects to keep, by name. Raises OperatorError."""
         self._module = ScriptModule(model, arguments.local)
-        self._evaluate_model = evaluate
         self._train_samples = to_count("train_samples", arguments.train_samples)
-        self._val_samples = _count_validation_samples(evaluate, arguments.val_samples, notices)
         self._schedule = schedule
         self._notices = notices
         self._script = replace(
@@ -79,6 +75,7 @@ class FederatedLoop:
         self._kept = KeptObjects(arguments.keep, {**own_state, **(trainer_state or {})})
         self._model_copies = self._module.find_copies(arguments.keep)
         self._ranks = Ranks()
+        self._evaluator = Evaluator(evaluate, arguments.val_samples, self._module, self._ranks, notices)
 
         self._site: Site | None = None
         self._work: Work | None = None
@@ -95,9 +92,9 @@ class FederatedLoop:
         for part in self._schedule.divide_alone():
             yield from part
 
-            metrics = self._evaluate()
-            if metrics:
-                print_line(f"{self._schedule.noun} {part[-1]}: {_format_metrics(metrics)}")
+            evaluation = self._evaluator.run()
+            if evaluation.metrics:
+                print_line(f"{self._schedule.noun} {part[-1]}: {evaluation}")
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:
         """Yield the study's epochs or steps until the study has ended, or else only the first step of each round."""
@@ -111,13 +108,13 @@ class FederatedLoop:
             if not round_.trains:
                 self._evaluate_only(round_)
                 continue
-            metrics = self._evaluate()
+            evaluation = self._evaluator.run()
             if not has_trained:
                 self._announce_training(round_)
             has_trained = True
 
             numbers = self._schedule.of_round(round_)
-            yield from self._train(store, round_, metrics, numbers, 1 if yields_each_step else len(numbers))
+            yield from self._train(store, round_, evaluation, numbers, 1 if yields_each_step else len(numbers))
 
         self.load_global_model()
         if store is not None:
@@ -246,29 +243,11 @@ class FederatedLoop:
     def _evaluate_only(self, round_: Round) -> None:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
         with self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext():
-            metrics = self._evaluate()
-        self._submit(metrics)
-
-    def _evaluate(self) -> Mapping[str, Any]:
-        """Return the metrics on rank 0; otherwise, or without ``evaluate``, none."""
-        if self._evaluate_model is None:
-            return {}
-
-        # The number of evaluations varies with pauses, so they must not change the batches that training draws.
-        with forked_random_state(), self._module.evaluating(), counting_forward_passes():
-            metrics = self._evaluate_model()
-
-        if self._ranks.rank != 0 or metrics is NO_METRICS:
-            return {}
-        if not isinstance(metrics, Mapping) or not metrics:
-            raise OperatorError(
-                'evaluate must return the metrics by name, such as {"loss": 0.4, "accuracy": 0.9}, but it returned '
-                f"{'none' if isinstance(metrics, Mapping) else type(metrics).__name__}; omit it if there are none"
-            )
-        return {name: to_number(name, value) for name, value in metrics.items()}
+            evaluation = self._evaluator.run()
+        self._submit(evaluation)
 
     def _train(
-        self, store: KeptStateStore, round_: Round, metrics: Mapping[str, Any], numbers: range, stride: int
+        self, store: KeptStateStore, round_: Round, evaluation: Evaluation, numbers: range, stride: int
     ) -> Iterator[int]:
         """Yield every ``stride``-th of a round's epochs or steps, and submit the result."""
         self._send_notices()
@@ -289,7 +268,7 @@ class FederatedLoop:
         store.save(round_.number)
         self._ranks.barrier()
         try:
-            self._submit(metrics)
+            self._submit(evaluation)
         except OperatorError:  # such as NaN weights, with which the optimizer's state would spoil all later rounds
             store.remove(round_.number)
             raise
@@ -327,27 +306,10 @@ class FederatedLoop:
         if self._site is not None and self._work is not None:
             self._notices.send(self._site, self._work)
 
-    def _submit(self, metrics: Mapping[str, Any]) -> None:
+    def _submit(self, evaluation: Evaluation) -> None:
         self._send_notices()
         if self._work is not None:
-            weights = self._module.state_dict()
-            self._work.submit(
-                weights, samples=self._train_samples, metrics=metrics, validation_samples=self._val_samples
-            )
-
-
-NO_METRICS: Mapping[str, Any] = {}
-"""What a trainer without a validation set returns, after it has shown the global model to its callbacks."""
-
-
-def _count_validation_samples(evaluate: Evaluate | None, val_samples: int | None, notices: Notices) -> int:
-    if evaluate is not None and val_samples is None:
-        raise OperatorError("val_samples is missing: give the size of the validation set, which weights its metrics")
-
-    count = to_count("val_samples", val_samples or 0)
-    if evaluate is None and count:
-        notices.add("no-metrics", "the study has no metrics: the script gives val_samples, but no evaluate. Pass both")
-    return count
+            self._evaluator.submit(self._work, evaluation, self._train_samples)
 
 
 def _digest_same(same: Mapping[str, Any] | None) -> dict[str, str]:
@@ -364,11 +326,3 @@ def _reject_privacy_budget(work: Work) -> None:
         )
         work.fail(problem)
         raise OperatorError(problem)
-
-
-def _format_metrics(metrics: Mapping[str, float | None]) -> str:
-    parts = []
-    for name, value in metrics.items():
-        text = "not finite" if value is None else f"{value:.4g}"
-        parts.append(f"{name} {text}")
-    return ", ".join(parts)

@@ -8,7 +8,8 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
-from appliance.site.pytorch.federated_loop import Evaluate, FederatedLoop, ScriptArguments
+from appliance.site.pytorch.evaluation import Evaluate
+from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
 from appliance.site.pytorch.membership import find_membership
 from appliance.site.pytorch.notices import Notices
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule, StepSchedule

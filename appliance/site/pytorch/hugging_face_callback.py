@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from appliance.site.pytorch.batch_stream import BatchStream, set_epoch
-from appliance.site.pytorch.federated_loop import NO_METRICS
+from appliance.site.pytorch.evaluation import NO_METRICS
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
 
 _METRIC_PREFIX = "eval_"

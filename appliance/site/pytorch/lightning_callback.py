@@ -12,7 +12,7 @@ from typing import Any
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.batch_stream import BatchStream, set_epoch
-from appliance.site.pytorch.federated_loop import NO_METRICS
+from appliance.site.pytorch.evaluation import NO_METRICS
 from appliance.site.pytorch.lightning_checkpoints import GlobalCheckpoints, find_model_checkpoints, has_base
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
 

@@ -8,7 +8,8 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import Site
-from appliance.site.pytorch.federated_loop import Evaluate, FederatedLoop, ScriptArguments
+from appliance.site.pytorch.evaluation import Evaluate
+from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
 from appliance.site.pytorch.kept_state import saved_rounds
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices
