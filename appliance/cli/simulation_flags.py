@@ -13,6 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.settings import MIN_UPDATES, StrategyName
 from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
+from appliance.task_types.script import Script
 
 _READER_PARAMETERS = ("alpha", "decimal", "date_format", "sheet", *LABEL_PARAMETERS)
 _BUNDLE_PARAMETERS = ("bundle_dir", "include", "exclude", "weights")
@@ -67,6 +68,10 @@ def validate_task_flags(study: Study, strategies: Sequence[StrategyName]) -> Non
         )
     if not task.runs_program:
         _reject_flags(["python", "node_config"], "needs a study with a bundled script or Flower app")
+    if not isinstance(task, Script):
+        _reject_flags(["alone", "out", "as_json"], f"needs a script or its study, and the task is {study.task.name}")
+    if study.is_evaluation_only:
+        _reject_flags(["alone"], "has no effect on a study that only evaluates")
     if not study.kind.has_model:
         _reject_flags(["alpha", "rounds", "strategies"], "has no effect on an analysis")
     if study.kind.sums_histograms and any(strategy != "mean" for strategy in strategies):

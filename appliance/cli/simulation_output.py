@@ -10,6 +10,7 @@ from rich.text import Text
 
 from appliance.aggregation.share_comparison import ADVICE
 from appliance.cli.shared.rendering import console, table
+from appliance.cli.simulation_comparison import print_sites
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.jobs.simulation.training_job import Curve, SimulationResult
@@ -50,10 +51,9 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
     ``names`` are the sites' names in the output, in the order of ``result.names``.
     """
     first_curve = next(iter(result.curves.values()))
-    final_metrics, _ = list(first_curve.values())[-1]
     reported = _reported_names(result)
     watched = find_reported_metric(study.rounds.monitored_metric, reported)
-    metric = suggest_watch(study, result) or select_metric(final_metrics, watched or LOSS)
+    metric = choose_main_metric(study, result)
     has_metrics = any(metrics.samples for metrics, _ in first_curve.values())
     is_without_metrics = isinstance(task_type(study.task), Script) and not has_metrics and not reported
 
@@ -79,11 +79,24 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
             _print_note(prefix + text)
     _print_site_findings(study, list(result.events.values()), site_names, has_metrics=not is_without_metrics)
     _print_gains(study, result, site_names, metric)
+    if task_type(study.task).runs_program:
+        heading = f"Each site's results on its own validation set, after round {result.last_round}"
+        if len(result.curves) > 1:
+            heading += f" of {list(result.curves)[-1]}"
+        print_sites(dict(zip(names, result.sites, strict=True)), metric, heading)
 
     if plots is not None and is_without_metrics:
         click.echo(format_warning("--plots: without metrics, there are no learning curves to write"), err=True)
     elif plots is not None:
         _write_plots(study, sites, result.curves, folder=plots, metric=metric)
+
+
+def choose_main_metric(study: Study, result: SimulationResult) -> MetricSpec:
+    """Return the monitored metric, or else one that the sites have reported."""
+    first_curve = next(iter(result.curves.values()))
+    final_metrics, _ = list(first_curve.values())[-1]
+    watched = find_reported_metric(study.rounds.monitored_metric, _reported_names(result))
+    return suggest_watch(study, result) or select_metric(final_metrics, watched or LOSS)
 
 
 def print_notices(result: SimulationResult, names: Sequence[str]) -> None:

@@ -16,9 +16,10 @@ from appliance.jobs.simulation.sites import SimulatedSites
 from appliance.jobs.site_python import trainer_python
 from appliance.jobs.trainer_directory import trainer_dir
 from appliance.local.simulation.events import Events
-from appliance.local.simulation.simulation import Simulation
+from appliance.local.simulation.simulation import ScriptEnd, Simulation
 from appliance.local.simulation.site import SiteSetup
 from appliance.local.simulation.site_code import verify_site_code
+from appliance.local.simulation.site_result import SiteResult
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import Gain, Metrics
@@ -29,6 +30,7 @@ from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.study_setup.start_rules import ClusterFacts
 from appliance.tables.errors import InvalidValueError
 from appliance.task_types.registry import task_type
+from appliance.task_types.script import Script
 from appliance.trainer.loading.bundle_folder import code_folder
 
 Curve = dict[int, tuple[Metrics, Margins]]
@@ -43,6 +45,8 @@ class SimulationResult(Struct, frozen=True):
         personalizing: the sites that train a local model.
         gains: for each personalizing site, its gain with the last strategy and its number of samples; None if gains
             do not apply.
+        sites, last_round: each site's results with the last strategy, and the round that produced that global model.
+        has_ended_scripts: whether the code after the script's loop has run.
     """
 
     names: list[str]
@@ -50,10 +54,17 @@ class SimulationResult(Struct, frozen=True):
     events: dict[StrategyName, Events]
     personalizing: list[str]
     gains: list[tuple[Gain, int]] | None
+    sites: list[SiteResult]
+    last_round: int
+    has_ended_scripts: bool
 
 
 class SimulationJob(Job[SimulationResult], frozen=True):
-    """Trains a study once with each aggregation. ``rounds`` and ``patience`` override the study's settings."""
+    """Trains a study once with each aggregation. ``rounds`` and ``patience`` override the study's settings.
+
+    Attributes:
+        trains_alone: whether each site also trains the script by itself.
+    """
 
     result_type: ClassVar[Any] = SimulationResult
 
@@ -65,6 +76,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
     rounds: int
     patience: int | None
     aggregations: dict[StrategyName, Aggregation]
+    trains_alone: bool = False
 
     @property
     def code(self) -> Code | None:
@@ -112,7 +124,8 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         events: dict[StrategyName, Events] = {}
         for name, aggregation in self.aggregations.items():
             results: dict[int, Metrics] = {}
-            with contextlib.closing(simulation.run(self.rounds, aggregation)) as run:
+            end = self._script_end(name)
+            with contextlib.closing(simulation.run(self.rounds, aggregation, end=end)) as run:
                 for metrics in run:
                     trained = simulation.trained_rounds[-1]
                     caller.progress(f"{name}: {trained} of {self.rounds} rounds", trained, self.rounds)
@@ -133,9 +146,33 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         gains = None
         if has_own_data and has_local_model:
             gains = simulation.gains()
+        if self.trains_alone:
+            _train_alone(simulation, caller)
+
         return SimulationResult(
-            names=simulation.names, curves=curves, events=events, personalizing=simulation.personalizing, gains=gains
+            names=simulation.names,
+            curves=curves,
+            events=events,
+            personalizing=simulation.personalizing,
+            gains=gains,
+            sites=[simulation.site_results.get(name, SiteResult()) for name in simulation.names],
+            last_round=simulation.trained_rounds[-1],
+            has_ended_scripts=simulation.has_ended_scripts,
         )
+
+    def _script_end(self, strategy: StrategyName) -> ScriptEnd:
+        is_last = strategy == list(self.aggregations)[-1]
+        if not is_last or not isinstance(task_type(self.study.task), Script):
+            return "never"
+        return "if personal"
+
+
+def _train_alone(simulation: Simulation, caller: Caller) -> None:
+    total = len(simulation.names)
+    caller.progress(f"alone: 0 of {total} sites", 0, total)
+    with contextlib.closing(simulation.train_scripts_alone()) as sites:
+        for done, _ in enumerate(sites, start=1):
+            caller.progress(f"alone: {done} of {total} sites", done, total)
 
 
 def site_setups(study: Study, sites: SimulatedSites) -> Iterator[SiteSetup]:

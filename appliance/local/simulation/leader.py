@@ -32,13 +32,18 @@ _Results = Iterable[tuple[NodeName, LocalResult]]
 
 
 class SimulatedLeader:
-    """The aggregator of every round of a simulated study."""
+    """The aggregator of every round of a simulated study.
+
+    Attributes:
+        site_counts: each site's statistics of the latest evaluated model, on all of its validation samples.
+    """
 
     def __init__(
         self, log: SimulatedLog, group: SiteGroup, sites: Mapping[NodeName, SiteTrainer], behavior: SiteBehavior
     ) -> None:
         self.log = log
         self.events = Events()
+        self.site_counts: dict[NodeName, Counts] = {}
         self._group = group
         self._sites = sites
         self._behavior = behavior
@@ -79,6 +84,7 @@ class SimulatedLeader:
         self._record_round(round_, rollback_reason)
         for name, counts in evaluated.items():
             self._check_labels(name, counts, total)
+        self.site_counts = evaluated
         return total
 
     def _check_labels(self, site: NodeName, counts: Counts, total: Counts) -> None:

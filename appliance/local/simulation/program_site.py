@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.consent.privacy_limit import find_budget_conflict
@@ -20,6 +22,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
@@ -28,6 +31,7 @@ from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.programs.bootstrap import start_up_marker
 from appliance.trainer.programs.echo import LineEcho
 from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.script_end import MIN_LIMIT_S
 from appliance.trainer.programs.site_settings import SiteSettings
 
 POLL_INTERVAL_S = 0.05
@@ -73,6 +77,8 @@ class ProgramSite:
         self._models = ModelStore(folder / "models")
         self._updates = UpdateStore(folder / "update")
         self._program: Program | None = None
+        self._is_stopping = False
+        self.workspace = folder / "workspace"
         self.evaluation_failure = ""
         """Why the program has last submitted work without metrics; empty if it never has."""
         self.without_advance_s = 0.0
@@ -99,10 +105,11 @@ class ProgramSite:
         try:
             yield self
         finally:
+            self._is_stopping = True
             assignment = self._queue.current
             if assignment is not None:
                 assignment.cancel("stop")
-            self._launcher_thread.submit(self._close_program).result()  # after any start that is in progress
+            self.end_program()
             self._launcher_thread.shutdown()
             stop.set()
             thread.join()
@@ -161,6 +168,45 @@ class ProgramSite:
             metric_names=assignment.metric_names,
         )
 
+    @property
+    def personalized(self) -> Metrics | None:
+        """The metrics that the script has reported after its personal epochs; None if it has reported none."""
+        evaluation = self._queue.evaluations.get(self._study.name)
+        if evaluation is None or evaluation.gain is None:
+            return None
+        return evaluation.gain.own
+
+    def finish(self, *, has_personal_epochs: bool) -> str:
+        """Tell the script that its study has finished, and wait for its end. Return why it has failed, or else ""."""
+        self._queue.info = replace(self._queue.info, studies={self._study.name: "finished"})
+        program = self._program
+        if program is None:
+            return ""
+
+        limit_s = max(self._study.rounds.deadline_s, MIN_LIMIT_S)
+        deadline = system_clock() + limit_s
+        while (status := self._wait(program)) is None and system_clock() < deadline:
+            if has_personal_epochs and self.personalized is None:  # like a round, they have no time limit here
+                deadline = system_clock() + limit_s
+
+        failure = ""
+        if status is None:
+            failure = f"the code after the loop was killed after {limit_s:g} s; raise rounds.deadline_s in a study file"
+        elif status != 0:
+            failure = f"the script fails after the last round: {program.failure()}"
+        self.end_program()
+        return failure
+
+    def end_program(self) -> None:
+        """End the program, and complete its workspace."""
+        self._launcher_thread.submit(self._close_program).result()  # after any start that is in progress
+
+    def _wait(self, program: Program) -> int | None:
+        """Wait briefly for the program's exit status. Raises OperatorError once ``serving`` has ended."""
+        if self._is_stopping:
+            raise OperatorError("the program was stopped")
+        return program.wait(POLL_INTERVAL_S)
+
     def _run_program(self, assignment: Assignment) -> None:
         """Keep the program running until the assignment is done. Raises OperatorError if the program fails."""
         program = self._program
@@ -172,7 +218,7 @@ class ProgramSite:
         advances = assignment.advances
         advanced_at = system_clock()
         while not assignment.is_done:
-            exit_status = program.wait(POLL_INTERVAL_S)
+            exit_status = self._wait(program)
             is_starting = not assignment.is_with_trainer or start_up_marker(program.scratch).exists()
             if is_starting or assignment.advances != advances:
                 advances = assignment.advances
@@ -192,6 +238,7 @@ class ProgramSite:
     def _close_program(self) -> None:
         if self._program is not None:
             self._program.close()
+        self._program = None
 
     def _enqueue(self, assignment: Assignment) -> None:
         with contextlib.suppress(OperatorError):  # ``execute`` gets the same error from the assignment
@@ -200,5 +247,5 @@ class ProgramSite:
     def _start_program(self) -> Program:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
         echo = None if self._uses_terminal else LineEcho(self._label)
-        self._program.start_training(self._folder / "workspace", self._folder / SOCKET, echo)
+        self._program.start_training(self.workspace, self._folder / SOCKET, echo)
         return self._program

@@ -25,6 +25,7 @@ class SiteGroup:
 
     Attributes:
         task_sites: the sites that use the built-in trainer; empty if a program does the sites' work.
+        program_sites: the sites at which a program does the work, in the latest ``running``.
         labels: what messages call each site.
     """
 
@@ -42,6 +43,7 @@ class SiteGroup:
         cache.mkdir(parents=True, exist_ok=True)
         self.directory = Path(tempfile.mkdtemp(prefix="", dir=cache)).absolute()
         self.task_sites: dict[NodeName, workers.WorkerSite] = {}
+        self.program_sites: dict[NodeName, ProgramSite] = {}
         self.labels = {setup.name: setup.label for setup in setups}
         self._study = study
         self._setups = setups
@@ -76,6 +78,7 @@ class SiteGroup:
                     with naming_site(setup.label):
                         site = ProgramSite(self._study, self._program, setup, self.directory / str(number))
                     sites[setup.name] = stack.enter_context(site.serving())
+                    self.program_sites[setup.name] = site
 
             try:
                 yield sites

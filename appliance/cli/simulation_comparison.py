@@ -1,0 +1,137 @@
+"""The part of ``p2pfl-node simulate`` that shows each site's results, as a table and as JSON."""
+
+from collections.abc import Iterator, Mapping
+
+import click
+from rich.table import Table
+from rich.text import Text
+
+from appliance.cli.shared.rendering import console, table
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
+from appliance.jobs.simulation.comparison import AUROC, PAIRS, choose_tested_metric, compare_models, models_of
+from appliance.jobs.simulation.training_job import SimulationResult
+from appliance.local.simulation.site_result import SiteResult
+from appliance.protocol.metrics import ACCURACY, BUILTIN_METRICS, LOSS, MetricSpec, without_internal_metrics
+from appliance.protocol.model_metadata import Metrics
+
+_WIDTH = 80
+_SUBJECTS = {"global": "the global model", "personalized": "the personalized model", "alone": "training alone"}
+
+
+def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: str) -> None:
+    """Print one table for all sites, and the differences that their samples support."""
+    present = [(name, each) for site in sites.values() for name, each in models_of(site).items() if each is not None]
+    models = [name for name in ("alone", "global", "personalized") if name in dict(present)]
+    metrics = []
+    for metric in (watched, ACCURACY, AUROC):
+        is_reported = any(metric.get_value(each) is not None for _, each in present)
+        if is_reported and metric not in metrics:
+            metrics.append(metric)
+
+    if not metrics:
+        return
+    click.echo("\n" + wrap(heading, width=_WIDTH))
+    if models == ["global"]:
+        _print_table(_global_table(sites, metrics))
+        return
+
+    _print_table(_comparison_table(sites, metrics, models))
+    for text in _describe_verdicts(sites, watched):
+        click.echo(wrap(escape_unprintable(text), indent=2, width=_WIDTH))
+
+
+def _global_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec]) -> Table:
+    headings = ("samples", *(metric.name.replace("_", " ") for metric in metrics))
+    result = table("site", *headings, right=headings)
+    for name, site in sites.items():
+        values = [_format_value(metric, site.global_model) for metric in metrics]
+        result.add_row(Text(name), _format_samples(site), *values)
+    return result
+
+
+def _comparison_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec], models: list[str]) -> Table:
+    result = table("site", "samples", "metric", *models, right=("samples", *models))
+    for name, site in sites.items():
+        first_cells = [Text(name), Text(_format_samples(site))]
+        for metric in metrics:
+            values = [_format_value(metric, models_of(site)[model]) for model in models]
+            result.add_row(*first_cells, Text(metric.name.replace("_", " ")), *values)
+            first_cells = [Text(), Text()]
+    return result
+
+
+def _print_table(result: Table) -> None:
+    """Print a table in which only the names are folded."""
+    for column in result.columns:
+        column.no_wrap = column.justify == "right"
+    console().print(result, width=_WIDTH)
+
+
+def _format_samples(site: SiteResult) -> str:
+    return "-" if site.global_model is None else str(site.global_model.samples)
+
+
+def _format_value(metric: MetricSpec, metrics: Metrics | None) -> str:
+    value = None if metrics is None else metric.get_value(metrics)
+    return "-" if value is None else f"{value:.4f}"
+
+
+def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec) -> Iterator[str]:
+    tested = choose_tested_metric(list(sites.values()), watched)
+    if tested is None:
+        yield "No model is called better, because a mean has no interval. Let evaluate return an accuracy, or scores."
+        return
+
+    verdicts = {name: compare_models(site, tested) for name, site in sites.items()}
+    for pair in PAIRS:
+        clauses = []
+        for verdict, words in (("better", "better"), ("worse", "worse"), ("unclear", "not clearly different")):
+            if names := [name for name in sites if verdicts[name].get(pair) == verdict]:
+                clauses.append(f"{words} at {', '.join(names)}")
+        if clauses:
+            model, baseline = pair
+            yield f"Compared with {_SUBJECTS[baseline]}, {_SUBJECTS[model]} is {'; '.join(clauses)}."
+    yield f"This compares 95 % intervals of the {tested.name}, for independent samples."
+
+
+def describe_results(
+    study: str, result: SimulationResult, sites: Mapping[str, SiteResult], watched: MetricSpec
+) -> dict[str, object]:
+    """Return the content of ``--json``."""
+    reported = next(iter(result.events.values())).metric_names
+    has_loss = not reported or LOSS.name in reported  # otherwise it is a substitute
+    tested = choose_tested_metric(list(sites.values()), watched)
+
+    curves = {}
+    for strategy, curve in result.curves.items():
+        curves[strategy] = {number: _flatten(metrics, has_loss=has_loss) for number, (metrics, _) in curve.items()}
+
+    rows = []
+    for name, site in sites.items():
+        models = {model: _flatten(metrics, has_loss=has_loss) for model, metrics in models_of(site).items()}
+        gains = {"_vs_".join(pair): verdict for pair, verdict in compare_models(site, tested).items()}
+        rows.append({"name": name, **models, "gains": gains})
+
+    return {
+        "study": study,
+        "rounds": result.last_round,
+        "metric": watched.name,
+        "tested_metric": None if tested is None else tested.name,
+        "curves": curves,
+        "sites": rows,
+    }
+
+
+def _flatten(metrics: Metrics | None, *, has_loss: bool) -> dict[str, float] | None:
+    if metrics is None or not metrics.samples:
+        return None
+
+    values = {name: metrics.own[name] for name in without_internal_metrics(metrics.own)}
+    for name, better in BUILTIN_METRICS.items():
+        value = MetricSpec(name=name, better=better).get_value(metrics)
+        if value is not None:
+            values[name] = value
+    if not has_loss:
+        del values[LOSS.name]
+    return values | {"samples": metrics.samples}
