@@ -26,6 +26,7 @@ class ScriptMetadata(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         first_epoch: the number of the study's first epoch; None if release 0.7 has started the study.
+        personal_epochs: how many of the last ``epochs`` each site trains by itself.
         counts_steps: whether the script counts steps. Their number is not recorded, because it can reveal the rows.
         local: the entries of ``local``.
         same: the digest of each value of ``same``.
@@ -39,6 +40,12 @@ class ScriptMetadata(Struct, frozen=True, kw_only=True, omit_defaults=True):
     local: tuple[str, ...] = ()
     same: dict[str, str] = {}
     labels: str = ""
+    personal_epochs: Annotated[int, Meta(ge=0)] = 0
+
+    @property
+    def shared_epochs(self) -> int:
+        """The epochs that the study's rounds should train."""
+        return max(0, self.epochs - self.personal_epochs)
 
     def encode(self) -> Metadata:
         content = msgspec.json.encode(msgspec.structs.replace(self, format=_FORMAT, epochs=0))

@@ -198,6 +198,14 @@ class IdlePolicy(Struct, frozen=True):
     studies: dict[StudyName, Digest] | None = None
 
 
+class FinalModel(Struct, frozen=True):
+    """A finished study's latest global model. ``started_at`` is that of the study's work orders."""
+
+    digest: Digest
+    started_at: float
+    trained_rounds: int
+
+
 class SiteInfo(Struct, frozen=True):
     """The response of ``GET /v1/site``.
 
@@ -208,6 +216,7 @@ class SiteInfo(Struct, frozen=True):
         has_auxiliary_work: whether the trainer's auxiliary process has work. Only that process sees it in ``work``.
         advances: ``Assignment.advances`` of ``work``.
         claims: the number of times that the node has given a program a work order.
+        final_models: for the finished studies of programs, which a script's personal epochs continue.
     """
 
     name: str = ""
@@ -218,6 +227,7 @@ class SiteInfo(Struct, frozen=True):
     has_auxiliary_work: bool = False
     advances: int = 0
     claims: int = 0
+    final_models: dict[StudyName, FinalModel] = {}
 
 
 class SiteEvaluation(Struct, frozen=True):
@@ -281,7 +291,7 @@ class ScriptReport(Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         state: ``finishing`` if the script outlasts its study, and takes no more work.
-        text: for ``failed``, what has happened to the script, as the predicate of a sentence.
+        text: what has happened to the script, or what it does, as the predicate of a sentence.
     """
 
     state: ScriptState

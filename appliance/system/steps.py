@@ -57,6 +57,12 @@ def _has_compiled() -> bool:
 _counters = _Counters()
 
 
+def count_advances() -> int:
+    """Return a number that grows with each optimizer step, and with each forward pass of an evaluation."""
+    _counters.watch_optimizers()
+    return _counters.steps + _counters.passes
+
+
 @contextlib.contextmanager
 def counting_forward_passes() -> Iterator[None]:
     """Let an evaluation, which has no steps, advance the work while it calls PyTorch modules."""

@@ -14,9 +14,11 @@ from msgspec import Struct
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import RemoteError
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.metrics import EXACT_ACCURACY, NO_ACCURACY, REPORTED_PROPORTIONS, without_internal_metrics
-from appliance.protocol.model_metadata import MAX_METRICS, MetricName, SampleCount
+from appliance.protocol.model_metadata import MAX_METRICS, Gain, MetricName, Metrics, SampleCount
 from appliance.protocol.versioning import MISSING_LABELS_VERSION
+from appliance.site.own_model import PersonalReport
 from appliance.site.work_orders import WorkOrder
 
 MAX_CUSTOM_METRICS = MAX_METRICS - 1
@@ -61,6 +63,36 @@ class ConvertedReport:
 def reported_names(report: MetricsReport) -> tuple[MetricName, ...]:
     """Return the names that a study gives to a report's metrics. Raises RemoteError."""
     return tuple(_study_names(report.metrics).values())
+
+
+def convert_personal_report(report: PersonalReport) -> Gain:
+    """Return the comparison of the models before and after a script's personal epochs. Raises RemoteError."""
+    before = _to_metrics(report.before, report.samples)
+    after = _to_metrics(report.after, report.samples)
+    if before is None:
+        raise RemoteError("the global model's loss is not a number")
+
+    note = report.note
+    if after is None:
+        note = "the personalized model's loss is not a number, so use the global model"
+    return Gain(model=report.model, together=before, own=after, why=escape_unprintable(note)[:1000])
+
+
+def _to_metrics(reported: Mapping[str, float | None], samples: int) -> Metrics | None:
+    """Return None for a model that has diverged. Raises RemoteError."""
+    values = {name: reported[given] for given, name in _study_names(reported).items()}
+    if values.get("loss", 0.0) is None:
+        return None
+
+    finite = {name: value for name, value in values.items() if value is not None}
+    proportions = {"accuracy": "accuracy", **REPORTED_PROPORTIONS}
+    fields = {field: min(finite.pop(name), 1.0) for name, field in proportions.items() if name in finite}
+    error_rate = 1 - fields.get("accuracy", 1.0)
+    loss = finite.pop("loss", error_rate)
+    try:
+        return msgspec.convert({"accuracy": 0.0, **fields, "loss": loss, "samples": samples, "own": finite}, Metrics)
+    except msgspec.ValidationError as error:
+        raise RemoteError(f"metrics: {error}") from None
 
 
 def with_placeholder_loss(report: MetricsReport) -> MetricsReport:

@@ -453,6 +453,11 @@ def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
     local_only = gain.alone
     personalized = gain.own
     fallback_reason = gain.why
+    if personalized is not None and local_only is None:  # a script's personal epochs
+        text = f"; personalized {_format_metric(metric, personalized)}"
+        if metric != LOSS:
+            text += f" (loss {_format_metric(LOSS, personalized)} against {_format_metric(LOSS, gain.together)})"
+        return f"{text}; {gain.why}" if gain.why else text
     if fallback_reason and local_only is None:
         return f"; no local model: {fallback_reason}"
 

@@ -12,15 +12,17 @@ from torch import Tensor, nn
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site.client import Site
+from appliance.site.own_model import PersonalReport
 from appliance.site.payloads import to_count
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices, format_names, print_line
 from appliance.site.pytorch.optimizer_state import PendingGradients, find_outside_parameters
+from appliance.site.pytorch.personal_epochs import PersonalSite, Start, leave_own_model
 from appliance.site.pytorch.ranks import Ranks
-from appliance.site.pytorch.schedules import Schedule
-from appliance.site.pytorch.script_module import LocalTensors, ScriptModule
+from appliance.site.pytorch.schedules import EpochSchedule, Schedule
+from appliance.site.pytorch.script_module import LocalTensors, ScriptModule, SharedTensors
 from appliance.site.script_metadata import ScriptMetadata, digest_value
 from appliance.site.work import Work
 
@@ -80,6 +82,10 @@ class FederatedLoop:
         self._site: Site | None = None
         self._work: Work | None = None
         """The latest work. It stays None on the other ranks."""
+        self._personal: PersonalSite | None = None
+        """Set on rank 0, if the script has personal epochs."""
+        self._own_model_base: str | None = None
+        """The global model with which the trainer has last got the tensors of ``local``."""
         self._state_round: int | None = None
         """The saved round whose state the kept objects have; None if they have another."""
         self._own_buffers = self._module.copy_statistics()
@@ -98,12 +104,16 @@ class FederatedLoop:
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:
         """Yield the study's epochs or steps until the study has ended, or else only the first step of each round."""
+        if self._script.personal_epochs and self._ranks.rank == 0:
+            self._personal = PersonalSite(membership)
+
         store = None
         has_trained = False
         for round_ in self._rounds(membership):
             store = KeptStateStore(membership.state_directory(round_, self._ranks), self._kept)
             self._restore_state(store, round_)
             self.load_global_model()
+            self._remember_work(round_)
 
             if not round_.trains:
                 self._evaluate_only(round_)
@@ -116,7 +126,16 @@ class FederatedLoop:
             numbers = self._schedule.of_round(round_)
             yield from self._train(store, round_, evaluation, numbers, 1 if yields_each_step else len(numbers))
 
+        is_due = self._personal is not None and self._personal.is_due()
+        if self._ranks.broadcast(is_due, bool):
+            yield from self._personalize(membership)
+            return
+
         self.load_global_model()
+        self._leave_local_layers()
+        if self._personal is not None:
+            print_line("No personal epochs follow: the study was deleted, or this site has not trained in it.")
+            self._personal.forget()
         if store is not None:
             store.remove_all()
 
@@ -149,7 +168,9 @@ class FederatedLoop:
                 yield round_
             return
 
-        for work in self._works(membership):
+        has_restarted_after_study = self._personal is not None and self._personal.is_due()
+        works = () if has_restarted_after_study else self._works(membership)
+        for work in works:
             round_ = Round.of_work(work)
             self._compare_scripts(round_.script or self._script)
             if self._script.local and work.study["initial"]:
@@ -244,7 +265,99 @@ class FederatedLoop:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
         with self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext():
             evaluation = self._evaluator.run()
+        if not round_.is_preliminary and not self._script.personal_epochs:
+            self._leave_local_layers()  # the trainer may end this script before it learns of the study's end
         self._submit(evaluation)
+
+    def _leave_local_layers(self) -> None:
+        """Give the trainer the global model with the tensors of ``local``, for ``model export --own``."""
+        if self._script.local and self._work is not None and self._work.base != self._own_model_base:
+            leave_own_model(self._module, self._work)
+            self._own_model_base = self._work.base
+
+    def _remember_work(self, round_: Round) -> None:
+        if self._personal is None or self._work is None or round_.is_preliminary:
+            return
+        if round_.trains or self._personal.is_pending:
+            self._personal.remember(self._work)
+
+    def _personalize(self, membership: Membership) -> Iterator[int]:
+        """Yield the personal epochs. Every start takes the same steps, so a restart does not change the result."""
+        start = None
+        advances: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if self._personal is not None:
+            start, self._work = self._personal.fetch_start()
+            advances = self._personal.showing_advances()
+        start = self._ranks.broadcast(start, Start)
+        assert start is not None, "rank 0 has one"  # noqa: S101 - otherwise a bug
+        assert isinstance(self._schedule, EpochSchedule), "see federate"  # noqa: S101 - otherwise a bug
+
+        with advances:
+            store = KeptStateStore(membership.state_directory(start.round, self._ranks), self._kept)
+            saved_round = max(self._ranks.intersect(store.rounds()), default=None)
+            if saved_round is None:
+                raise OperatorError(f"the personal epochs can't begin, because {store.directory} has lost its state")
+            store.restore(saved_round)
+            self.load_global_model()
+
+            trained_rounds = saved_round if start.trained_rounds is None else start.trained_rounds
+            epochs, note = self._schedule.personal(start.round, trained_rounds)
+            if note and self._ranks.rank == 0:
+                print_line(f"Note on the personal epochs: {note}.")
+            if epochs:
+                before = self._evaluator.run()
+                yield from self._train_personal_epochs(store, epochs)
+                self._compare_models(start, before, note)
+            self._finish_personal_epochs(store, has_own_model=bool(epochs or self._script.local))
+
+    def _train_personal_epochs(self, rounds_store: KeptStateStore, epochs: range) -> Iterator[int]:
+        """Yield the epochs that no earlier start has finished. The state after each includes the model."""
+        kept = self._kept.extended({"model": SharedTensors(self._module)})
+        store = KeptStateStore(rounds_store.directory / "personal", kept)
+        done = max(self._ranks.intersect(store.rounds()), default=0)
+        if done:
+            store.restore(done)
+
+        frozen_sums = self._module.frozen_sums()
+        for count, epoch in enumerate(epochs[done:], start=done + 1):
+            if self._personal is not None:
+                self._personal.require_consent()
+                self._personal.advance()
+            with self._gradients.watching():
+                yield epoch
+            self._module.require_frozen_unchanged(frozen_sums)
+
+            if epoch != epochs[-1]:
+                self._evaluator.run()  # as between rounds, because it may step a scheduler
+            store.save(count)
+            self._ranks.barrier()
+            store.remove_except(count)
+
+    def _compare_models(self, start: Start, before: Evaluation, note: str) -> None:
+        after = self._evaluator.run()
+        if self._personal is None or not after.metrics:
+            return
+
+        print_line(f"global model: {before}")
+        print_line(f"personalized model: {after}")
+        report = PersonalReport(
+            model=start.model,
+            samples=self._evaluator.samples,
+            before=dict(before.metrics),
+            after=dict(after.metrics),
+            note=note,
+        )
+        self._personal.report(report)
+
+    def _finish_personal_epochs(self, store: KeptStateStore, *, has_own_model: bool) -> None:
+        """Remove the state, unless the trainer does that once it has stored the model."""
+        is_left_to_trainer = False
+        if has_own_model and self._work is not None:
+            is_left_to_trainer = leave_own_model(self._module, self._work)
+        if self._personal is not None and not is_left_to_trainer:
+            self._personal.forget()
+        if not self._ranks.broadcast(is_left_to_trainer, bool):
+            store.remove_all()
 
     def _train(
         self, store: KeptStateStore, round_: Round, evaluation: Evaluation, numbers: range, stride: int

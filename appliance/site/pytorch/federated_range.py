@@ -1,6 +1,7 @@
 """``federate``, which replaces ``range`` in a PyTorch script's training loop."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from numbers import Integral
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ def federate(
     steps: int | range | None = None,
     local: LayerPatterns = (),
     same: Mapping[str, Any] | None = None,
+    personal_epochs: int = 0,
 ) -> Iterator[int]:
     """Replace ``range`` in a training loop, whose body trains ``model`` for one epoch, or for one step.
 
@@ -47,13 +49,15 @@ def federate(
         steps: instead of ``epochs``, this site's number or range of steps, which it divides by the study's rounds.
         local: the layers, parameters and buffers that stay at the site, as module types or patterns of names.
         same: the values that must equal those of the starting site, by name. All members get a hash of each value.
+        personal_epochs: how many of the last ``epochs`` this site trains by itself, once the study has finished. After
+            the loop, ``model`` is then the site's own. Nothing about these epochs leaves the site.
         site, study: for a script that you start yourself, the node's site socket and the study's name. ``site``
             defaults to ``P2PFL_SITE``, and ``P2PFL_STUDY`` overrides ``study``.
 
     Raises OperatorError.
     """
     arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
-    loop = FederatedLoop(model, evaluate, arguments, _choose_schedule(epochs, steps), Notices())
+    loop = FederatedLoop(model, evaluate, arguments, _choose_schedule(epochs, steps, personal_epochs), Notices())
 
     membership = find_membership(site, study)
     if membership is None:
@@ -61,9 +65,15 @@ def federate(
     return loop.run(membership)
 
 
-def _choose_schedule(epochs: int | range | None, steps: int | range | None) -> Schedule:
+def _choose_schedule(epochs: int | range | None, steps: int | range | None, personal_epochs: int) -> Schedule:
+    if not isinstance(personal_epochs, Integral) or personal_epochs < 0:
+        raise OperatorError(f"personal_epochs is {personal_epochs!r}: give a whole number of epochs, or 0")
+    if personal_epochs and epochs is None:
+        raise OperatorError("personal_epochs counts the last of epochs=, so it needs that, and can't follow steps=")
+
     if steps is None:
-        return EpochSchedule(None if epochs is None else _as_range(epochs))
+        own = None if epochs is None else _as_range(epochs)
+        return EpochSchedule(own, int(personal_epochs))
     if epochs is not None:
         raise OperatorError("give federate either epochs or steps")
     return StepSchedule(_as_range(steps))

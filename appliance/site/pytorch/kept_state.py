@@ -43,6 +43,10 @@ class KeptObjects:
                 )
         encode_state([_state_of(each) for each in self._objects])
 
+    def extended(self, named: Mapping[str, Any]) -> "KeptObjects":
+        """Return these objects together with further named ones."""
+        return KeptObjects(self._objects, {**self._named, **named})
+
     @property
     def is_empty(self) -> bool:
         return all(each is None for each in self._objects)

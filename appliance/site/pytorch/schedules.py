@@ -16,14 +16,15 @@ class EpochSchedule:
 
     noun = "epoch"
 
-    def __init__(self, epochs: range | None) -> None:
+    def __init__(self, epochs: range | None, personal_epochs: int = 0) -> None:
         """None stands for a script that has no number of epochs."""
+        self._personal_epochs = personal_epochs
         self._own = range(0) if epochs is None else epochs
         self._has_count = epochs is not None
         self.kept: dict[str, int] = {}
 
     def describe(self) -> ScriptMetadata:
-        return ScriptMetadata(epochs=len(self._own), first_epoch=self._own.start)
+        return ScriptMetadata(epochs=len(self._own), first_epoch=self._own.start, personal_epochs=self._personal_epochs)
 
     def divide_alone(self) -> list[range]:
         """Return the parts of a run outside a study. An evaluation follows each."""
@@ -40,20 +41,40 @@ class EpochSchedule:
         done = (round_.number - 1) * round_.epochs
         return self._number(round_, range(done, done + round_.epochs))
 
+    def personal(self, round_: Round, trained_rounds: int) -> tuple[range, str]:
+        """Return the personal epochs, and a note if they differ from the plan.
+
+        They never exceed the script's schedule, at whose end a scheduler may fail, or have a learning rate of 0.
+        """
+        total = self._count_all_epochs(round_)
+        planned = max(0, total - self._personal_epochs)
+        trained = trained_rounds * round_.epochs
+        epochs = self._number(round_, range(max(planned, trained), total))
+
+        note = ""
+        if trained < planned:
+            note = f"the study ended after {trained} of the {planned} shared epochs, so the schedule skipped the others"
+        elif trained > planned:
+            note = f"the study trained {trained} of the {total} epochs, which left {len(epochs)} for this site"
+        return epochs, note
+
     def check(self, round_: Round, notices: Notices) -> None:
-        """Compare the script with the study, before the script has trained in it."""
+        """Compare the script with the study, before the script has trained in it. Raises OperatorError."""
         if round_.last == 0:  # the study only evaluates
             return
 
         epochs = self.of_study(round_)
         own = self._own
+        if self._personal_epochs:
+            self._check_personal_epochs(round_, notices)
+
         if own.start != epochs.start:
             notices.add(
                 "first-epoch",
                 f"the study begins with epoch {epochs.start}, and this site's script with epoch {own.start}, so its "
                 "schedule differs from the starting site's. Start all sites from the same checkpoint, or from none",
             )
-        elif self._has_count and round_.last is not None and len(epochs) != len(own):
+        elif self._has_count and round_.last is not None and len(epochs) != len(own) and not self._personal_epochs:
             text = (
                 f"the study trains {len(epochs)} epochs (rounds.last times training.epochs), and the script asks for "
                 f"{len(own)}. The study decides; if the script's schedule depends on its number, make the two equal"
@@ -66,6 +87,28 @@ class EpochSchedule:
 
     def summarize(self, _: Round) -> str:
         return ""
+
+    def _count_all_epochs(self, round_: Round) -> int:
+        starting = round_.script or self.describe()
+        return starting.epochs or len(self._own)
+
+    def _check_personal_epochs(self, round_: Round, notices: Notices) -> None:
+        total = self._count_all_epochs(round_)
+        shared = total - self._personal_epochs
+        if shared < 1:
+            raise OperatorError(
+                f"personal_epochs is {self._personal_epochs}, which leaves none of the script's {total} epochs for the "
+                "study; it counts the last of those epochs, so lower it or raise epochs"
+            )
+
+        if round_.last is not None and round_.last * round_.epochs != shared:
+            left, _ = self.personal(round_, round_.last)
+            notices.add(
+                "epochs",
+                f"the study trains {round_.last * round_.epochs} epochs (rounds.last times training.epochs), and the "
+                f"script shares {shared} of its {total}. The study decides, and {len(left)} personal epochs follow it; "
+                f"to keep the script's schedule, let the study train {shared}",
+            )
 
     def _number(self, round_: Round, positions: range) -> range:
         first = self._first_epoch(round_.script or self.describe())

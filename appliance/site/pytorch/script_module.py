@@ -68,6 +68,11 @@ class ScriptModule:
     def state_dict(self) -> dict[str, Tensor]:
         return {name: tensor.detach() for name, tensor in self.tensors().items()}
 
+    def local_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that ``local`` selects, by the names that an export has."""
+        state = self._module.state_dict()
+        return {key.replace(_COMPILED_PART, ""): state[key] for key in self.declared_keys}
+
     def parameters(self) -> list[Tensor]:
         return list(self._module.parameters())
 
@@ -162,6 +167,19 @@ class LocalTensors:
             own = self._module.state_dict()
             own.update(state)
             self._module.load_state_dict(own)
+
+
+class SharedTensors:
+    """The tensors that the sites train together, as an object to keep."""
+
+    def __init__(self, script_module: ScriptModule) -> None:
+        self._module = script_module
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {name: tensor for name, tensor in self._module.state_dict().items() if name not in self._module.frozen}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        self._module.load(state)
 
 
 def _select_keys(root: nn.Module, patterns: LayerPatterns) -> set[str]:
