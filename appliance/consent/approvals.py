@@ -21,7 +21,7 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName
-from appliance.protocol.approval_terms import VariantCount
+from appliance.protocol.approval_terms import AllowedArguments, VariantCount
 from appliance.protocol.settings import StudiesSettings
 from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, read_if_exists, remove_durably, write_atomically
@@ -34,14 +34,18 @@ _VARIANTS_SUFFIX = ".variants"
 _REFUSAL_SUFFIX = ".refused"
 
 
-class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A site's approval of ``count`` variants of a study. The other fields identify one start of that study."""
+class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A site's approval of ``count`` variants of one start of a study.
+
+    Only a script's approval has ``allowed_arguments``. Release 0.7 rejects a file with that field.
+    """
 
     study: Study
     proposer: NodeName
     started_at: float
     initial_model: Digest | None
     count: VariantCount
+    allowed_arguments: AllowedArguments = {}
 
 
 _variants_decoder = msgspec.json.Decoder(VariantApproval)

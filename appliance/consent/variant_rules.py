@@ -1,5 +1,6 @@
 """The allow-list of the settings in which a variant may differ from its original. The node and the trainer apply it."""
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -11,7 +12,9 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.consent.argument_rules import validate_allowed, validate_arguments
 from appliance.consent.privacy_limit import find_budget
+from appliance.protocol.approval_terms import AllowedArguments
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import TreeSettings
@@ -101,13 +104,20 @@ class Comparison:
     errors: list[str]
 
 
+def has_arguments(study: Study) -> bool:
+    """Return whether a study carries a script with a command line, so that its variants would be a sweep."""
+    return bool(task_type(study.task).script_arguments)
+
+
 def find_original_error(study: Study) -> str:
     """Return why no approval can cover a study's variants; otherwise an empty string."""
     is_training = study.kind.has_model and not study.is_evaluation_only
-    if not study.task.is_built_in or not is_training:
-        return "only a training with a built-in task can have variants"
+    if not is_training or not (study.task.is_built_in or has_arguments(study)):
+        return "only a training with a built-in task, or with a bundled script that has arguments, can have variants"
     if not study.privacy.sites:
         return "it lacks privacy.sites, which study new --all-sites writes"
+    if has_arguments(study) and study.privacy.epsilon is not None:
+        return "each variant would spend privacy.epsilon again, and a dataset's budget does not add up scripts"
 
     try:
         task_type(study.task).validate(study)
@@ -115,6 +125,21 @@ def find_original_error(study: Study) -> str:
         return escape_unprintable(str(error))
     if task_type(study.task).has_feature_columns and "split" not in study.task.options:
         return "it lacks task.options.split, so other features would select other training rows"
+    return ""
+
+
+def find_allowed_error(study: Study, allowed: AllowedArguments | None) -> str:
+    """Return why these allowed arguments, or their absence, do not suit an original; otherwise an empty string."""
+    arguments = task_type(study.task).script_arguments
+    if not arguments:
+        return "a built-in task has no arguments; remove --allow" if allowed else ""
+    if not allowed:
+        return "a script's variants need a list of allowed values, such as --allow=--lr=0.1,0.03"
+
+    try:
+        validate_allowed(arguments, allowed)
+    except OperatorError as error:
+        return escape_unprintable(str(error))
     return ""
 
 
@@ -126,20 +151,38 @@ def find_budget_error(study: Study, datasets: Mapping[DataName, Data], *, lists_
     return f"each variant spends privacy.epsilon again, so set a budget in node.toml: [data.{name}] epsilon"
 
 
-def compare_settings(original: Study, study: Study) -> Comparison:
+def compare_settings(original: Study, study: Study, allowed: AllowedArguments | None = None) -> Comparison:
     """Compare a study with an original. Either may come from another member, and have any options."""
-    if error := find_original_error(original):
+    if error := find_original_error(original) or find_allowed_error(original, allowed):
         return Comparison(changes=[], errors=[error])
     if type(task_type(study.task)) is not type(task_type(original.task)):
         return Comparison(changes=[], errors=[f"the task must stay {task_type(original.task).noun}"])
 
     try:
         task_type(study.task).validate(study)
+        if allowed:
+            return _compare_scripts(original, study, allowed)
         if task_type(original.task).has_feature_columns:
             return _compare_tabular(original, study)
     except OperatorError as invalid:
         return Comparison(changes=[], errors=[escape_unprintable(str(invalid))])
     return _compare_keys(original, study)
+
+
+def _compare_scripts(original: Study, study: Study, allowed: AllowedArguments) -> Comparison:
+    before = task_type(original.task).script_arguments or []
+    after = task_type(study.task).script_arguments or []
+    options = {**study.task.options, "arguments": before}
+    comparison = _compare_keys(original, replace(study, task=replace(study.task, options=options)))
+
+    if after != before:
+        change = f"its arguments are {shlex.join(after)} instead of {shlex.join(before)}"
+        comparison.changes.append(escape_unprintable(change))
+    try:
+        validate_arguments(before, after, allowed)
+    except OperatorError as error:
+        comparison.errors.append(escape_unprintable(str(error)))
+    return comparison
 
 
 def _compare_keys(original: Study, study: Study) -> Comparison:
@@ -165,6 +208,8 @@ def _compare_keys(original: Study, study: Study) -> Comparison:
 
 def _find_bound(key: str, original: Study) -> Bound | None:
     """Return the values that the variants of a study may give a key; None if it must stay the same."""
+    if not original.task.is_built_in and not key.startswith("rounds."):
+        return None  # a script gives these keys their meaning, so no bound is known to be safe
     if key.startswith("task.options.") and not task_type(original.task).has_feature_columns:
         return None
     if key == "rounds.patience" and original.rounds.last is not None:

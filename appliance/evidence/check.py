@@ -1395,6 +1395,8 @@ class Audit:
             terms += f" as a variant of {original['study']} ({original['digest']})"
         if change.get("variants"):
             terms += f", and its variants up to a total of {change['variants']}"
+            if "allowed_arguments" in change:
+                terms += f", which may differ by the arguments {json.dumps(change['allowed_arguments'])}"
         elif "variants" in change:
             terms += ", but withdraws its approval of variants"
         if "note" in change:

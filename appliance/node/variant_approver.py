@@ -7,12 +7,13 @@ from dataclasses import dataclass
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, Digest, NodeName
 from appliance.consent.approvals import VariantApproval
-from appliance.consent.variant_rules import compare_settings, find_budget_error
+from appliance.consent.argument_rules import format_allowed
+from appliance.consent.variant_rules import compare_settings, find_budget_error, has_arguments
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.variants import find_coverage_error
 from appliance.node.handlers.operator_requests import RequestHandler
-from appliance.protocol.approval_terms import Original
+from appliance.protocol.approval_terms import AllowedArguments, Original
 from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.settings import Data
 from appliance.protocol.study import InitialModel, Study
@@ -56,7 +57,7 @@ class VariantApprover(Handler):
         self._requests = requests
         self._read_approval = read_approval
         self._read_datasets = read_datasets
-        self._setting_errors: dict[tuple[Digest, Digest], list[str]] = {}
+        self._setting_errors: dict[tuple[Digest, Digest, str], list[str]] = {}
         self._is_submitting = False
         self._next_poll_at = 0.0
 
@@ -88,19 +89,24 @@ class VariantApprover(Handler):
             name = state.study.name
             original = state.terms_of(node).variant_of
             if original is not None and state.approvals.get(node):
-                if self._has_withdrawn(original):
+                if self._has_withdrawn(original, state.study):
                     note = f"the approval of the variants of {original.study} has ended"
                     yield SetApproval(study=name, digest=state.digest, approves=False, variant_of=original, note=note)
             elif original := self.coverage_of(state).original:
                 yield SetApproval(study=name, digest=state.digest, approves=True, variant_of=original)
 
-    def _has_withdrawn(self, original: Original) -> bool:
-        """Return whether this site's approval of a study's variants has ended. Deleting the study does not end it."""
+    def _has_withdrawn(self, original: Original, variant: Study) -> bool:
+        """Return whether this site's approval of a variant has ended. Deleting the original does not end it."""
         try:
-            if self._read_approval(original.digest) is None:
-                return True
+            approval = self._read_approval(original.digest)
         except OperatorError:
             return False  # the trainer stops, and reports the error
+        if approval is None:
+            return True
+        if approval.allowed_arguments and self._find_setting_errors(
+            approval.study, variant, approval.allowed_arguments
+        ):
+            return True  # the operator has removed its value from the list
 
         state = self._core.studies.by_name.get(original.study)
         if state is None or state.digest != original.digest:
@@ -146,9 +152,13 @@ class VariantApprover(Handler):
         return has_other_kind, len(self._compare(original, study))
 
     def _compare(self, original: StudyState, study: Study) -> list[str]:
-        key = original.digest, study.digest
+        allowed = original.terms_of(self._core.node).allowed_arguments
+        return self._find_setting_errors(original.study, study, allowed)
+
+    def _find_setting_errors(self, original: Study, study: Study, allowed: AllowedArguments) -> list[str]:
+        key = original.digest, study.digest, format_allowed(allowed)
         if key not in self._setting_errors:
-            self._setting_errors[key] = compare_settings(original.study, study).errors
+            self._setting_errors[key] = compare_settings(original, study, allowed).errors
         return self._setting_errors[key]
 
     def _find_error(self, original: StudyState, study: Study, proposer: NodeName, initial: InitialModel | None) -> str:
@@ -168,13 +178,17 @@ class VariantApprover(Handler):
             return False
 
         node = self._core.node
-        reported = original.progress.data.state_of(node)
-        first_revision = reported.revision - reported.changes
-        return any(
-            state.progress.data.state_of(node).revision > first_revision
+        reports = [
+            state.progress.data.state_of(node)
             for state in self._core.studies.by_name.values()
             if state.study.task.data == original.study.task.data and state.started_at >= original.started_at
-        )
+        ]
+        if has_arguments(original.study):  # a script's reports have no revision
+            return any(report.changes for report in reports)
+
+        reported = original.progress.data.state_of(node)
+        first_revision = reported.revision - reported.changes
+        return any(report.revision > first_revision for report in reports)
 
     def _find_file_error(self, original: StudyState) -> str:
         try:
@@ -183,12 +197,17 @@ class VariantApprover(Handler):
             return str(error)
 
         remedy = f"as root: p2pfl-node study approve {original.study.name} --variants N"
+        terms = original.terms_of(self._core.node)
+        if terms.allowed_arguments:
+            remedy += " --allow=ARGUMENT=VALUES"
         if approval is None:
             return f"this site lacks the approval's file; {remedy}"
 
         approved_start = approval.proposer, approval.started_at, approval.initial_model
         if approved_start != (original.started_by, original.started_at, original.initial.digest):
             return f"the approval's file belongs to a deleted study; {remedy}"
-        if original.terms_of(self._core.node).variants_used >= approval.count:
+        if approval.allowed_arguments != terms.allowed_arguments:
+            return f"the approval's file allows other arguments; {remedy}"
+        if terms.variants_used >= approval.count:
             return f"the approval's file allows no further variant; {remedy}"
         return ""

@@ -6,7 +6,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, Term, Version
-from appliance.protocol.approval_terms import Note, Original, VariantCount
+from appliance.protocol.approval_terms import AllowedArguments, Note, Original, VariantCount
 from appliance.protocol.base import decode_with
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.members import MemberRecord
@@ -43,6 +43,7 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
         variants: the total number of variants that the approval covers; unchanged if unset.
         variant_of: set if the node decides by itself, because the site has approved this study's variants, or has
             withdrawn that approval.
+        allowed_arguments: with ``variants``, the values that they may give a script's arguments. From protocol 7.
     """
 
     study: StudyName
@@ -51,6 +52,7 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
     note: Note | UnsetType = UNSET
     variants: VariantCount | UnsetType = UNSET
     variant_of: Original | UnsetType = UNSET
+    allowed_arguments: AllowedArguments | UnsetType = UNSET
 
 
 class SetStudyState(_Request, frozen=True, tag="Steer"):

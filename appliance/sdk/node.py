@@ -12,7 +12,7 @@ import os
 import sys
 import time
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -354,10 +354,19 @@ class Node:
             _log_wait(view)
         return parsed.name
 
-    def approve(self, study: str, digest: str = "", *, variants: int | None = None, note: str = "") -> None:
+    def approve(
+        self,
+        study: str,
+        digest: str = "",
+        *,
+        variants: int | None = None,
+        note: str = "",
+        allow: Mapping[str, Iterable[object]] | None = None,
+    ) -> None:
         """Allow a study to use this site's data, and start it if it is a proposal. Review its ``settings`` first.
 
         ``variants`` is the total number of the study's variants that the approval covers; 0 only withdraws that.
+        For a script, ``allow`` lists the values that they may give its arguments: ``{"--lr": [0.1, 0.03]}``.
         All members read the ``note``. A ``UserWarning`` says if this site can't run the study.
 
         If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
@@ -365,13 +374,13 @@ class Node:
         Without ``digest``, the approval fails if the study has changed since this site last viewed it.
         A proposal always needs ``digest``.
         """
-        if variants == 0:
+        if variants == 0 and not allow:
             approval.withdraw_variants(self._file, study, note)
             return
 
         if warning := approval.short_prefix_warning(digest):
             warnings.warn(warning, stacklevel=2)
-        if warning := approval.approve(self._file, study, digest, variants=variants, note=note):
+        if warning := approval.approve(self._file, study, digest, variants=variants, note=note, allow=allow):
             warnings.warn(warning, stacklevel=2)
         for warning in await_readiness(self._api, study).warnings:
             warnings.warn(warning, stacklevel=2)

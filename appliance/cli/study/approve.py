@@ -31,12 +31,25 @@ note_option = click.option(
 )
 
 
+def _parse_allow(_context: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, list[str]]:
+    allow: dict[str, list[str]] = {}
+    for text in texts:
+        name, _, values = text.partition("=")
+        if not values:
+            raise click.BadParameter(f"{text!r} lists no values; write --allow=--lr=0.1,0.03")
+        allow.setdefault(name, []).extend(values.split(","))
+    return allow
+
+
 @click.command(
     cls=Command,
     examples={
         "Approve exactly the study for which study show has printed DIGEST": (
             'p2pfl-node study approve risk --digest DIGEST --note "Ethics vote 114"'
-        )
+        ),
+        "Also approve two more runs of a script, with other learning rates": (
+            "p2pfl-node study approve digits --digest DIGEST --variants 2 --allow=--lr=0.03,0.01"
+        ),
     },
 )
 @config_option
@@ -49,14 +62,24 @@ note_option = click.option(
     help="Also approve up to N variants in total, which have fewer features or other hyperparameters. With 0, the "
     "command only withdraws the approval of variants.",
 )
+@click.option(
+    "--allow",
+    metavar="ARGUMENT=VALUES",
+    multiple=True,
+    callback=_parse_allow,
+    help="With --variants: the values, separated by commas, that a script's variants may give one of its arguments. "
+    "Repeat for several arguments. It replaces an earlier list.",
+)
 @note_option
-def approve(file: Path, name: str, digest: str, variants: int | None, note: str) -> None:
+def approve(
+    *, file: Path, name: str, digest: str, variants: int | None, allow: dict[str, list[str]], note: str
+) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME.
 
     Without --digest, it fails if the study has changed since this site last viewed it with study show or study code.
     A proposal always needs --digest, and its approval starts it. A warning says if this site can't run the study.
     """
-    if variants == 0:
+    if variants == 0 and not allow:
         approval.withdraw_variants(file, name, note)
         click.echo(wrap(f"This site approves no more variants of {name}, and leaves the unfinished ones."))
         return
@@ -67,7 +90,7 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
         click.echo(format_warning(warning), err=True)
 
     def submit() -> None:
-        if warning := approval.approve(file, name, digest, variants=variants, note=note):
+        if warning := approval.approve(file, name, digest, variants=variants, note=note, allow=allow):
             click.echo(format_warning(warning), err=True)
 
     config = load(file)
@@ -126,10 +149,10 @@ def _may_start(api: NodeApi, name: str) -> bool:
 
 
 def _describe_variants(details: StudyDetails, site: NodeName, count: int) -> str:
-    used = details.terms.get(site, ApprovalTerms()).variants_used
-    text = format_variants(count)
-    if used:
-        text += f" ({max(0, count - used)} left)"
+    terms = details.terms.get(site, ApprovalTerms())
+    text = format_variants(count, terms.allowed_arguments)
+    if terms.variants_used:
+        text += f" ({max(0, count - terms.variants_used)} left)"
     return text
 
 

@@ -61,6 +61,8 @@ def find_start_error(studies: _Studies, site: NodeName, start: StartStudy) -> st
 
 def find_decision_error(studies: _Studies, site: NodeName, decision: SetApproval) -> str:
     """Return why a decision's ``variants`` or ``variant_of`` is invalid; empty if they are valid or unset."""
+    if decision.allowed_arguments is not UNSET and not decision.variants:
+        return "allowed arguments need a number of variants"
     if decision.variants is UNSET and decision.variant_of is UNSET:
         return ""
 
@@ -114,6 +116,8 @@ def record_terms(studies: _Studies, state: StudyState, site: NodeName, decision:
         terms = replace(terms, variants=0)
     if decision.variants is not UNSET:
         terms = replace(terms, variants=decision.variants)
+    if decision.allowed_arguments is not UNSET:
+        terms = replace(terms, allowed_arguments=decision.allowed_arguments)
     state.set_terms(site, terms)
 
     if decision.approves and decision.variant_of is not UNSET:

@@ -283,7 +283,7 @@ def describe_request(request: Request) -> str:
             verb = "approves" if approves else "refuses"
             description = f"{verb} the study {name} ({digest})"
             if request.variants is not msgspec.UNSET:
-                description += f", with {format_variants(request.variants)}"
+                description += f", with {format_variants(request.variants, request.allowed_arguments or None)}"
         case SetStudyState(study=name, to=to):
             description = f"asks to {to} the study {name}"
         case RollBack(version, rolled_back):

@@ -52,7 +52,9 @@ class TrainerApprovals:
         if record not in records:
             if len(records) >= approval.count:
                 raise _not_covered(study, f"all {approval.count} approved variants of {approval.study.name} have run")
-            if order.kind != INITIAL_MODEL:  # an initial model depends on no data, and its study may never start
+            # A built-in task's initial model depends on no data, and its study may never start. A script reads the
+            # data at once, and takes its further work directly from the node.
+            if order.kind != INITIAL_MODEL or not study.task.is_built_in:
                 prepare_directory(self._directory)
                 prepare_directory(directory)
                 write_atomically(record, b"")
@@ -81,6 +83,16 @@ class TrainerApprovals:
             prepare_directory(path.parent)
             write_atomically(path, str(state.revision).encode())
 
+    def admit_program_data(self, order: WorkOrder, has_data_of: Callable[[Study], bool]) -> None:
+        """Like ``admit_data``, for a program, which has its own record of the data."""
+        study = order.study
+        if order.variant_of is UNSET or self._is_decided(study):
+            return
+
+        original = self._read_approval(study, order.variant_of).study
+        if not has_data_of(original):
+            raise _not_covered(study, f"the data has changed since {original.name} began")
+
     def _has_revision(self, study: Study, started_at: float, state: DataState) -> bool:
         recorded = read_if_exists(self._revision_path(study, started_at)) or b"0"
         return recorded == str(state.revision).encode()
@@ -100,8 +112,8 @@ class TrainerApprovals:
 
         if original is None:
             self._approvals.require(study)
-        else:
-            self._read_approval(study, original)
+        elif self._read_approval(study, original).allowed_arguments:
+            self._verify(study, original)  # the operator may have removed a value from the list
 
     def _is_decided(self, study: Study) -> bool:
         """Return whether the site has approved or refused this very study."""
@@ -127,7 +139,7 @@ class TrainerApprovals:
 
     def _verify(self, study: Study, original: Digest) -> VariantApproval:
         approval = self._read_approval(study, original)
-        if errors := compare_settings(approval.study, study).errors:
+        if errors := compare_settings(approval.study, study, approval.allowed_arguments).errors:
             raise _not_covered(study, "; ".join(errors))
         if error := find_budget_error(study, self._read_datasets()):
             raise _not_covered(study, error)

@@ -14,6 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
+from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import WorkOrder
 from appliance.system.checksummed import read_or_default, write_checksummed
@@ -53,7 +54,7 @@ class ProgramData:
         self._study = order.study
         self._watch = watch
         self._task_files = TaskFiles(watch)
-        self._path = trainer_dir / REVISIONS_DIR / f"{order.study.digest.removeprefix('sha256:')}+program"
+        self._path = self._record_path(order.study)
         self._next_check_at = 0.0
         self._packages: dict[str, str] = {}
 
@@ -83,6 +84,16 @@ class ProgramData:
         if report.needs_restart:
             return report
         return replace(report, warnings=self._task_files.check())
+
+    def has_data_of(self, earlier: Study) -> bool:
+        """Return whether the data, as of the last check, is unchanged since an earlier study's program began."""
+        never_run = _Record(started_at=None, revision=0)
+        record = read_or_default(never_run, self._record_path(earlier), _MAGIC, _decoder.decode)
+        has_revision = max(record.revision, 0) == max(self._record.revision, 0)
+        return has_revision and not record.report.state.changes
+
+    def _record_path(self, study: Study) -> Path:
+        return self._directory / REVISIONS_DIR / f"{study.digest.removeprefix('sha256:')}+program"
 
     def report_packages(self, site: Site, versions: Mapping[str, str]) -> None:
         """Add the program's versions to the reports. The node gets them at once, since a round may be short."""

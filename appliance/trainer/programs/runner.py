@@ -15,7 +15,6 @@ import msgspec
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.common.ids import DataName
-from appliance.consent.approvals import Approvals
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
@@ -29,6 +28,7 @@ from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_fa
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
+from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.hangs import HangWatch
@@ -85,7 +85,7 @@ class ProgramRunner:
         output_label: see ``ProcessSetup``.
     """
 
-    approvals: Approvals
+    approvals: TrainerApprovals
     settings_for: Callable[[Study], SiteSettings]
     read_datasets: Callable[[], Mapping[DataName, Data]]
     socket: Path
@@ -108,7 +108,7 @@ class ProgramRunner:
         return program, bundle
 
     def _wait_for_data(self, site: Site, order: WorkOrder) -> ProgramData:
-        self.approvals.require(order.study)
+        self.approvals.admit(order)
         work = Work(site, msgspec.to_builtins(order))
 
         def report_wait(problem: str) -> None:
@@ -118,6 +118,7 @@ class ProgramRunner:
         watch = DatasetWatch(order.study.task.data, self.read_datasets, trainer_dir=self.directory)
         watch.wait_for_export(report_wait)
         data = ProgramData(self.directory, order, watch)
+        self.approvals.admit_program_data(order, data.has_data_of)
         data.report(site)
         return data
 
@@ -207,6 +208,7 @@ class ProgramRunner:
 
             self.approvals.require(study)  # the operator may revoke the approval at any time
             data.report(site)
+            self.approvals.admit_program_data(order, data.has_data_of)
             if is_script:
                 report_script(site, study, "running")
             with contextlib.suppress(NodeGoneError):

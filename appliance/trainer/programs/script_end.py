@@ -10,10 +10,10 @@ import msgspec
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import ScriptReport, ScriptState
+from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state
 
@@ -30,7 +30,7 @@ def report_script(site: Site, study: Study, state: ScriptState, text: str = "") 
         site.ask("PUT", f"/v1/programs/{study.digest}/state", msgspec.json.encode(report))
 
 
-def finish_script(site: Site, program: Program, approvals: Approvals, hand_over: Callable[[], None]) -> str:
+def finish_script(site: Site, program: Program, approvals: TrainerApprovals, hand_over: Callable[[], None]) -> str:
     """Wait for the script of a finished study. Return why it has failed or must be killed; otherwise "".
 
     Args:

@@ -5,10 +5,10 @@ from enum import Enum, auto
 import msgspec
 
 from appliance.common.errors import OperatorError
-from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy, SiteInfo
+from appliance.trainer.process.trainer_approvals import TrainerApprovals
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
 info_decoder = msgspec.json.Decoder(SiteInfo)
@@ -27,7 +27,7 @@ class LocalStudyState(Enum):
     """This site has refused the study, or does not approve it."""
 
 
-def fetch_study_state(site: Site, approvals: Approvals, study: Study) -> LocalStudyState:
+def fetch_study_state(site: Site, approvals: TrainerApprovals, study: Study) -> LocalStudyState:
     """Return a study's state. If the configuration approves the study, only the node knows of a refusal."""
     try:
         approvals.require(study)

@@ -329,6 +329,18 @@ CASES = {
     # Variants
     "start as a variant of no study": case(INVALID, signed("a", FALSE_VARIANT), protocol=4),
     "approval of variants": case(VALID, signed("d", VARIANTS_APPROVAL), before=NAMED_BEGUN, protocol=4),
+    "allowed arguments without variants": case(
+        INVALID,
+        signed("d", replace(VARIANTS_APPROVAL, variants=0, allowed_arguments={"--lr": ("1",)})),
+        before=NAMED_BEGUN,
+        protocol=7,
+    ),
+    "approval of a sweep": case(
+        VALID,
+        signed("d", replace(VARIANTS_APPROVAL, allowed_arguments={"--lr": ("1",)})),
+        before=NAMED_BEGUN,
+        protocol=7,
+    ),
     "refusal with variants": case(
         INVALID, signed("d", replace(VARIANTS_APPROVAL, approves=False)), before=NAMED_BEGUN, protocol=4
     ),

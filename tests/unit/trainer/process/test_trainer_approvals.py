@@ -1,5 +1,7 @@
 """The trainer verifies and counts variants itself, whatever its node claims."""
 
+from unittest import mock
+
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -10,7 +12,11 @@ from appliance.protocol.data_reports import DataState
 from appliance.protocol.settings import Data, Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
+from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer.programs.program_data import ProgramData
+from appliance.trainer.programs.runner import ProgramRunner
+from tests.unit.consent.test_argument_rules import ALLOWED, script
 
 ORIGINAL = Study(name="base", rounds=Rounds(last=3), privacy=Privacy(sites=("a", "b", "c"), epsilon=1.0))
 
@@ -101,3 +107,74 @@ def test_withdrawal_ends_a_running_variant_and_outlasts_a_plain_approval(approva
         trainer.require(order("one").study)
     with pytest.raises(OperatorError):
         trainer.admit(order("one"))
+
+
+SCRIPT = script("--lr 0.1")
+
+
+def approve_sweep(approvals, allowed=ALLOWED):
+    approvals.add(SCRIPT, "root")
+    sweep = VariantApproval(
+        study=SCRIPT, proposer="a", started_at=1.0, initial_model=None, count=1, allowed_arguments=allowed
+    )
+    approvals.add_variants(sweep)
+
+
+def script_order(arguments, kind="train"):
+    return WorkOrder(kind=kind, round=1, base=None, study=script(arguments), variant_of=SCRIPT.digest)
+
+
+def test_script_needs_an_allowed_value_and_counts_from_its_initial_model(approvals, new_trainer):
+    approve_sweep(approvals)
+    with pytest.raises(OperatorError, match="--lr"):
+        new_trainer().admit(script_order("--lr 0.2"))
+
+    new_trainer().admit(script_order("--lr 0.03", kind="first"))
+    with pytest.raises(OperatorError):
+        new_trainer().admit(script_order("--lr -1", kind="first"))
+
+
+def test_removing_a_value_ends_its_running_variant(approvals, new_trainer):
+    approve_sweep(approvals)
+    trainer = new_trainer()
+    running = script_order("--lr 0.03")
+    trainer.admit(running)
+    trainer.require(running.study)
+
+    approve_sweep(approvals, {"--lr": ("-1",)})
+    with pytest.raises(OperatorError, match="--lr"):
+        trainer.require(running.study)
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_script_of_a_variant_is_prepared_only_with_the_data_of_its_original(
+    approvals, new_trainer, tmp_path, has_changed
+):
+    approve_sweep(approvals)
+    table = tmp_path / "rows.csv"
+    table.write_text("x\n1\n")
+    datasets = {"digits": Data("table", table)}
+    directory = tmp_path / "trainer"
+    original = WorkOrder(kind="train", round=1, base=None, study=SCRIPT, started_at=1.0)
+    ProgramData(directory, original, DatasetWatch("digits", lambda: datasets))
+    if has_changed:
+        table.write_text("x\n1\n2\n")
+
+    settings_for = mock.Mock(side_effect=OperatorError("the test starts no script"))
+    runner = ProgramRunner(
+        approvals=new_trainer(),
+        settings_for=settings_for,
+        read_datasets=lambda: datasets,
+        socket=tmp_path / "socket",
+        directory=directory,
+        hand_over=mock.Mock(),
+    )
+    site = mock.MagicMock()
+    site.__exit__.return_value = False
+    with (
+        mock.patch.object(DatasetWatch, "wait_for_export"),
+        mock.patch.object(ProgramRunner, "_kill_orphans"),
+        mock.patch("appliance.trainer.programs.runner.info_decoder"),
+    ):
+        runner.run(site, script_order("--lr 0.03"))
+    assert settings_for.called is not has_changed, site.fail.call_args
