@@ -10,8 +10,10 @@ from appliance.cli.shared.label_options import LABEL_PARAMETERS
 from appliance.cli.shared.options import is_given
 from appliance.cli.simulation_sites import Sources, plain_directories
 from appliance.common.errors import OperatorError
+from appliance.local.experiment.plots import is_available
 from appliance.protocol.settings import MIN_UPDATES, StrategyName
 from appliance.protocol.study import Study
+from appliance.system.installation import install_advice
 from appliance.task_types.registry import task_type
 from appliance.task_types.script import Script
 
@@ -26,6 +28,11 @@ def _reject_flags(parameters: Sequence[str], reason: str) -> None:
             continue
         if option.name in parameters and is_given(option.name):
             raise OperatorError(f"{option.opts[0]} {reason}; remove it")
+
+
+def validate_plots(directory: Path | None) -> None:
+    if directory is not None and not is_available():
+        raise OperatorError(f"--plots needs matplotlib; {install_advice('matplotlib')}")
 
 
 def validate_script_flags() -> None:

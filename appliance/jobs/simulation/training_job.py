@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.jobs.job import Caller, Code, Inputs, Job
+from appliance.jobs.simulation.kept_results import KeptResults, archive_workspaces, collect_results, directory_names
 from appliance.jobs.simulation.sites import SimulatedSites
 from appliance.jobs.site_python import trainer_python
 from appliance.jobs.trainer_directory import trainer_dir
@@ -47,6 +48,7 @@ class SimulationResult(Struct, frozen=True):
             do not apply.
         sites, last_round: each site's results with the last strategy, and the round that produced that global model.
         has_ended_scripts: whether the code after the script's loop has run.
+        kept: None unless the job has an ``archive``.
     """
 
     names: list[str]
@@ -57,6 +59,7 @@ class SimulationResult(Struct, frozen=True):
     sites: list[SiteResult]
     last_round: int
     has_ended_scripts: bool
+    kept: KeptResults | None
 
 
 class SimulationJob(Job[SimulationResult], frozen=True):
@@ -64,6 +67,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
 
     Attributes:
         trains_alone: whether each site also trains the script by itself.
+        archive: the ZIP file for the sites' working directories, with ``--out``.
     """
 
     result_type: ClassVar[Any] = SimulationResult
@@ -77,6 +81,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
     patience: int | None
     aggregations: dict[StrategyName, Aggregation]
     trains_alone: bool = False
+    archive: Path | None = None
 
     @property
     def code(self) -> Code | None:
@@ -89,6 +94,10 @@ class SimulationJob(Job[SimulationResult], frozen=True):
     @property
     def inputs(self) -> Inputs:
         return self.sites.inputs(self.study)
+
+    @property
+    def output(self) -> Path | None:
+        return self.archive
 
     def run(self, caller: Caller) -> SimulationResult:
         rounds = replace(self.study.rounds, last=self.rounds, patience=self.patience)
@@ -158,13 +167,23 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             sites=[simulation.site_results.get(name, SiteResult()) for name in simulation.names],
             last_round=simulation.trained_rounds[-1],
             has_ended_scripts=simulation.has_ended_scripts,
+            kept=self._keep_results(simulation, caller),
         )
+
+    def _keep_results(self, simulation: Simulation, caller: Caller) -> KeptResults | None:
+        if self.archive is None:
+            return None
+
+        workspaces = dict(zip(directory_names(self.sites.names), simulation.workspaces, strict=True))
+        with caller.writing(self.archive) as path:
+            archive_workspaces(workspaces, self.bundle, path)
+        return collect_results(simulation)
 
     def _script_end(self, strategy: StrategyName) -> ScriptEnd:
         is_last = strategy == list(self.aggregations)[-1]
         if not is_last or not isinstance(task_type(self.study.task), Script):
             return "never"
-        return "if personal"
+        return "if personal" if self.archive is None else "always"
 
 
 def _train_alone(simulation: Simulation, caller: Caller) -> None:

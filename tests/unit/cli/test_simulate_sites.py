@@ -1,0 +1,161 @@
+"""Each site's results in ``simulate``: the table, ``--alone``, ``--json`` and ``--out``."""
+
+import json
+import os
+import zipfile
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from safetensors.numpy import load_file
+
+from appliance.cli import simulation_comparison, simulation_directory
+from appliance.cli.main import main
+from appliance.common.errors import OperatorError
+from appliance.jobs import runner
+from appliance.jobs.child_process import child_worker
+from appliance.jobs.simulation.comparison import AUROC, choose_tested_metric, compare_models
+from appliance.jobs.simulation.kept_results import directory_names
+from appliance.local.simulation.site_result import SiteResult
+from appliance.protocol.metrics import ACCURACY, LOSS
+from appliance.protocol.model_metadata import Metrics
+
+SCRIPT = """\
+import os, pathlib
+import numpy as np
+from p2pfl_node import Site
+
+data = pathlib.Path(os.environ["P2PFL_DATA"])
+step = float((data / "step").read_text())
+for work in Site().work(initial={"w": np.zeros(2)}):
+    w = work.weights["w"]
+    metrics = {"loss": float(w[0] + step / 100)}
+    work.submit({"w": w + step * work.epochs}, samples=2000, metrics=metrics, validation_samples=int(step * 100))
+
+pathlib.Path("last.txt").write_text(f"{step} {w[0]:.1f}")
+os.symlink("last.txt", "inner")
+os.symlink(data / "step", "outer")
+os.symlink(data, "data")
+assert not (data / "fail").exists()
+"""
+SITES = ("--data=a", "--data=b", "--data=c", "--rounds=2")
+
+
+@pytest.fixture(autouse=True)
+def _sites(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("P2PFL_CONFIG", raising=False)
+    Path("train.py").write_text(SCRIPT)
+    for step, name in enumerate("abc", start=1):
+        Path(name).mkdir()
+        Path(name, "step").write_text(str(step))
+
+
+def simulate(*words, status=0):
+    result = CliRunner().invoke(main, ["simulate", *words], catch_exceptions=False)
+    assert result.exit_code == status, result.output
+    return result
+
+
+@pytest.mark.slow
+def test_alone_trains_each_site_without_averaging_and_a_mean_loss_names_no_winner():
+    sites = json.loads(simulate("train.py", *SITES, "--alone", "--json").stdout)["sites"]
+
+    assert [site["name"] for site in sites] == ["a", "b", "c"]
+    assert [site["alone"]["loss"] for site in sites] == pytest.approx([2.01, 4.02, 6.03], abs=1e-3)
+    assert [site["global"]["loss"] for site in sites] == pytest.approx([4.01, 4.02, 4.03], abs=1e-3)
+    assert [site["global"]["samples"] for site in sites] == [100, 200, 300]
+    assert all(site["gains"] == {"global_vs_alone": "unclear"} for site in sites)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_worker", [False, True])
+def test_out_keeps_the_results_and_no_links_also_if_the_code_after_the_loop_fails(monkeypatch, has_worker):
+    if has_worker:  # as for root on an installed node
+        monkeypatch.setattr(runner, "_start_worker", lambda *_, **__: child_worker(""))
+    Path("b/fail").touch()
+    result = simulate("train.py", *SITES, "--out=out", status=1)
+
+    assert "b: " in result.stderr.partition("Error:")[2]
+    assert "4.0300" in result.stdout, "the table of the sites"
+    assert load_file("out/model.safetensors")["w"] == pytest.approx([4, 4], abs=1e-3)
+    assert load_file("out/best.safetensors")["w"][0] < 3
+    assert json.loads(Path("out/results.json").read_text())["rounds"] == 2
+    assert "site2 is c" in Path("out/report.html").read_text()
+    assert Path("out/sites/c/inner").read_text() == "3.0 4.0"
+    assert set(os.listdir("out/sites/c")) <= {"last.txt", "inner", "program-output.log"}
+    assert not any(path.is_symlink() or path.suffix == ".zip" for path in Path("out").rglob("*"))
+
+
+def test_out_rejects_a_directory_with_files():
+    assert "--out" in simulate("train.py", "--out=a", status=1).stderr
+    assert os.listdir("a") == ["step"]
+
+
+def test_root_rejects_a_directory_that_others_can_write(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    Path("out").mkdir()
+    Path("out").chmod(0o777)
+    with pytest.raises(OperatorError, match="--out"):
+        simulation_directory.prepare_directory(Path("out"))
+
+
+def test_an_archive_creates_no_link_and_nothing_outside_its_directory():
+    link = zipfile.ZipInfo("link")
+    link.external_attr = 0o120777 << 16
+    with zipfile.ZipFile("sites.zip", "w") as archive:
+        archive.writestr(link, "../a")
+        archive.writestr("../a/step", "replaced")
+
+    simulation_directory._unpack_workspaces(Path("sites.zip"), Path("sites"))
+    assert not Path("sites/link").is_symlink()
+    assert Path("a/step").read_text() == "1"
+
+
+def test_an_archive_that_expands_is_rejected():
+    with zipfile.ZipFile("sites.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("zeros", bytes(10**5))
+    with pytest.raises(OperatorError):
+        simulation_directory._unpack_workspaces(Path("sites.zip"), Path("sites"))
+
+
+@pytest.mark.parametrize("flag", ["--alone", "--out=out", "--json"])
+def test_a_built_in_task_rejects_the_options_of_a_script(flag):
+    Path("s.toml").write_text('name = "s"\n')
+    assert flag.partition("=")[0] in simulate("s.toml", flag, status=1).stderr
+
+
+def test_sites_that_are_paths_get_distinct_directories():
+    assert directory_names(["../x/data", "/y/data"]) == ["x-data", "y-data"]
+    assert directory_names(["a/b", "a.b", ".."]) == ["site0", "site1", "site2"]
+
+
+@pytest.mark.parametrize(
+    ("alone", "samples", "verdict"), [(0.7, 500, "better"), (0.95, 500, "worse"), (0.7, 40, "unclear")]
+)
+def test_a_verdict_needs_enough_samples(alone, samples, verdict):
+    site = SiteResult(
+        global_model=Metrics(accuracy=0.85, loss=1.0, samples=samples),
+        alone=Metrics(accuracy=alone, loss=1.0, samples=samples),
+    )
+    assert compare_models(site, choose_tested_metric([site], LOSS)) == {("global", "alone"): verdict}
+
+
+def test_a_binary_classifier_is_compared_by_its_auroc_unless_the_study_watches_the_accuracy():
+    rates = {"accuracy": 0.8, "loss": 1.0, "samples": 500, "sensitivity": 0.8, "specificity": 0.8, "usual": 0.5}
+    site = SiteResult(global_model=Metrics(**rates, f1=0.8, auroc=0.9), alone=Metrics(**rates, f1=0.8, auroc=0.8))
+
+    assert choose_tested_metric([site], ACCURACY) == ACCURACY
+    assert choose_tested_metric([site], LOSS) == AUROC
+    assert compare_models(site, AUROC) == {("global", "alone"): "better"}
+
+
+def test_the_table_keeps_its_numbers_whole_in_80_columns_with_long_names(capsys):
+    metrics = Metrics(accuracy=0.5, loss=1234.5678, samples=1234567)
+    site = SiteResult(global_model=metrics, alone=metrics, personalized=metrics)
+    simulation_comparison.print_sites({"university-hospital-of-the-northern-province": site}, LOSS, "Results")
+
+    printed = capsys.readouterr().out
+    assert max(map(len, printed.splitlines())) <= 80, printed
+    assert printed.count("1234.5678") == 3
+    assert "accuracy   " in printed
