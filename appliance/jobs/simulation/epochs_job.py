@@ -19,7 +19,7 @@ from appliance.site.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
 class ScriptEpochsJob(Job[int], frozen=True):
     """Runs a script at the first site until it has an initial model. The result is the number of rounds for it.
 
-    That is its ``epochs``, or the default for a script that counts steps, or else 0.
+    That is its ``epochs`` without the personal ones, or the default for a script that counts steps, or else 0.
     A running program's study can't change, so the simulation starts the script again.
     """
 
@@ -49,4 +49,4 @@ class ScriptEpochsJob(Job[int], frozen=True):
             model = Simulation(study, setups, Path(cache), bundle=self.bundle).initial_model
 
         script = ScriptMetadata.decode(read_metadata(model))
-        return DEFAULT_STEP_ROUNDS if script.counts_steps else script.epochs
+        return DEFAULT_STEP_ROUNDS if script.counts_steps else script.shared_epochs

@@ -18,7 +18,7 @@ from appliance.study_setup.tensor_file import compose_file, load_bytes, read_ten
 
 def count_personal_epochs(model: bytes) -> int:
     """Return the personal epochs of the script that has built a study's model."""
-    return getattr(ScriptMetadata.decode(read_metadata(model)), "personal_epochs", 0)
+    return ScriptMetadata.decode(read_metadata(model)).personal_epochs
 
 
 def train_alone(site: ProgramSite, name: NodeName, study: Study, base: BaseModel | None) -> Metrics | None:
