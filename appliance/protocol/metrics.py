@@ -78,6 +78,12 @@ REPORTED_PROPORTIONS = {"f1": "f1", "auroc": "auroc", "average precision": "aver
 _ZERO_ACCURACY = 1e-15
 """Replaces a reported accuracy of 0, which would mean that the task has none (``Metrics.has_accuracy``)."""
 
+_BUILTIN_PATTERNS = {"loss": "loss", "accuracy": "acc(?:uracy)?", "f1": "f1", "auroc": "auroc"}
+_SPLIT_PREFIX = r"(?:(?:eval|val|valid|validation|test)[ /-])?"
+_EPOCH_SUFFIX = r"(?: epoch)?"
+METRIC_ALIASES = {name: _SPLIT_PREFIX + pattern + _EPOCH_SUFFIX for name, pattern in _BUILTIN_PATTERNS.items()}
+"""For each built-in metric, the pattern of its other names, such as "val acc" or "eval/loss epoch"."""
+
 
 def without_internal_metrics(metrics: Iterable[MetricName]) -> tuple[MetricName, ...]:
     return tuple(name for name in metrics if name not in (EXACT_ACCURACY, NO_ACCURACY))

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import msgspec
 import numpy as np
 import safetensors.numpy
 
@@ -16,6 +17,7 @@ from appliance.common.zero_copy import join
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.site.float32_conversion import from_float32, split_tensor, to_float32
 from appliance.site.mapped_file import Content, store, writable_copy
+from appliance.site.scores import ScoreReport
 
 Weights = dict[str, Any]
 _MIN_STORED_VALUES = 2**12
@@ -143,10 +145,13 @@ def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes | EncodedWeights
     return weights if isinstance(weights, bytes) else EncodedWeights(weights)
 
 
-def encode_metrics(metrics: Mapping[str, Any], samples: int) -> bytes:
+def encode_metrics(metrics: Mapping[str, Any], samples: int, scores: ScoreReport | None = None) -> bytes:
     """Return the body of ``PUT /v1/work/NUMBER/metrics``. Raises OperatorError unless each value is one number."""
     values = {str(name): to_number(name, value) for name, value in metrics.items()}
-    return json.dumps({"samples": samples, "metrics": values}).encode()
+    report: dict[str, object] = {"samples": samples, "metrics": values}
+    if scores is not None:
+        report["scores"] = msgspec.to_builtins(scores)
+    return json.dumps(report).encode()
 
 
 def to_count(name: str, value: Any) -> int:

@@ -14,6 +14,7 @@ from appliance.site.connection import Body, Ending, FailureKind, Requester
 from appliance.site.mapped_file import Content
 from appliance.site.payloads import encode_metrics, encode_weights, to_count
 from appliance.site.program_model import ProgramModel
+from appliance.site.scores import ScoreReport
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +79,10 @@ class Work:
         classes: the number of classes, or 0 if the task is not classification.
         metrics: the names of the task's custom metrics, which ``counts`` must include.
         site: this site's name.
+        _defines_metrics: whether the submitted metrics become those of a new study.
     """
+
+    _defines_metrics = False
 
     def __init__(self, site: Requester, order: Mapping[str, Any], model: ProgramModel | None = None) -> None:
         """``order`` is the work order as decoded from the node's JSON."""
@@ -183,6 +187,15 @@ class Work:
 
         result = Result(weights=self._encode(weights), query=query, statistics=statistics, metrics=report)
         return self._send(result)
+
+    def _submit_scores(
+        self, weights: Mapping[str, Any], samples: int, metrics: Mapping[str, Any], scores: ScoreReport
+    ) -> bool:
+        """``submit`` for ``federate``, with the statistics of a classifier beside its metrics."""
+        if self.kind != TRAINING_ROUND:
+            weights = {}
+        report = encode_metrics(metrics, 0, scores)  # the statistics have the number of validation samples
+        return self._send(Result(weights=self._encode(weights), query={"samples": samples}, metrics=report))
 
     def _encode(self, weights: Mapping[str, Any] | bytes) -> Body:
         if self.kind == INITIAL_MODEL and not isinstance(weights, bytes):

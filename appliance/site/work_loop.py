@@ -347,6 +347,8 @@ class _InitialEvaluation(_LoopWork):
             program reports none for ``describe``.
     """
 
+    _defines_metrics = True
+
     def __init__(
         self, loop: WorkLoop, order: Mapping[str, Any], initial: Content, kind: str = STATISTICS_ROUND
     ) -> None:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from appliance.aggregation.shared_persons import SharedPersons
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import DataName, Digest, NodeName, Round, StudyName
@@ -339,6 +340,7 @@ class Assignment:
         has_recovered: whether the program has got further than in the failed attempts before this one.
         problem: a warning for the operator that does not stop the work, or empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
+        persons: the persons behind the scores that a script has reported.
         data_problem: the kind of problem that the trainer has found in its data, if any.
         code_failure: where the code of the study's bundle has raised an exception, if it has.
         has_own_loop: whether the task overrides ``Task.fit``. The trainer reports it for an initial model.
@@ -365,6 +367,7 @@ class Assignment:
         self.has_recovered = False
         self.problem = ""
         self.data_report: DataReport | None = None
+        self.persons = SharedPersons()
         self.data_problem: DataProblem | None = None
         self.code_failure: CodeFailure | UnsetType = UNSET
         self.has_own_loop = False

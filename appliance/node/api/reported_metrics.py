@@ -14,23 +14,28 @@ from msgspec import Struct
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import RemoteError
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.protocol.metrics import EXACT_ACCURACY, NO_ACCURACY, REPORTED_PROPORTIONS, without_internal_metrics
+from appliance.protocol.metrics import (
+    EXACT_ACCURACY,
+    METRIC_ALIASES,
+    NO_ACCURACY,
+    REPORTED_PROPORTIONS,
+    without_internal_metrics,
+)
 from appliance.protocol.model_metadata import MAX_METRICS, Gain, MetricName, Metrics, SampleCount
 from appliance.protocol.versioning import MISSING_LABELS_VERSION
 from appliance.site.own_model import PersonalReport
+from appliance.site.scores import ScoreReport
 from appliance.site.work_orders import WorkOrder
 
 MAX_CUSTOM_METRICS = MAX_METRICS - 1
 """One of a study's metrics is ``EXACT_ACCURACY`` or ``NO_ACCURACY``."""
 
 _LOSS_AND_ACCURACY = ("loss", "accuracy")
-_BUILTIN_PATTERNS = {"loss": "loss", "accuracy": "acc(?:uracy)?", "f1": "f1", "auroc": "auroc"}
-_SPLIT_PREFIX = r"(?:(?:eval|val|valid|validation|test)[ /-])?"
-_EPOCH_SUFFIX = r"(?: epoch)?"
-_ALIASES = {name: _SPLIT_PREFIX + pattern + _EPOCH_SUFFIX for name, pattern in _BUILTIN_PATTERNS.items()}
-"""For each built-in metric, the pattern of its other names, such as "val acc" or "eval/loss epoch"."""
 _FLOAT32_TOLERANCE = 1e-6
+_NAMES_BESIDE_SCORES = {name: f"script {name}" for name in ("accuracy", *REPORTED_PROPORTIONS)}
+"""The study's names for a program's own versions of the metrics that follow from its scores."""
 
 
 class MetricsReport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,10 +44,12 @@ class MetricsReport(Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         samples: the number of validation samples.
         metrics: the values by name; None stands for NaN and infinity.
+        scores: the statistics of a classifier, which replace ``samples``; None if there are only means.
     """
 
     samples: SampleCount
     metrics: dict[str, float | None]
+    scores: ScoreReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +69,10 @@ class ConvertedReport:
 
 def reported_names(report: MetricsReport) -> tuple[MetricName, ...]:
     """Return the names that a study gives to a report's metrics. Raises RemoteError."""
-    return tuple(_study_names(report.metrics).values())
+    names = tuple(_study_names(report.metrics).values())
+    if report.scores is None:
+        return names
+    return tuple(dict.fromkeys([*names, "loss", *_NAMES_BESIDE_SCORES]))
 
 
 def convert_personal_report(report: PersonalReport) -> Gain:
@@ -104,7 +114,7 @@ def with_placeholder_loss(report: MetricsReport) -> MetricsReport:
 
 def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricName, ...]:
     """Return the names of a study's metrics, given the report for its initial model. Raises RemoteError."""
-    values = _normalize(report.metrics, order)
+    values = _normalize(report, order)
     custom = [name for name in values if name not in _LOSS_AND_ACCURACY]
     if len(custom) > MAX_CUSTOM_METRICS:
         raise RemoteError(
@@ -112,13 +122,17 @@ def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricNam
             f"leave out some of {', '.join(custom)}"
         )
 
+    if report.scores is not None:
+        return tuple(_beside_scores(values))
     accuracy_marker = EXACT_ACCURACY if "accuracy" in values else NO_ACCURACY
     return (*custom, accuracy_marker)
 
 
 def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     """Return the statistics for a work order. Raises RemoteError if the report is invalid for any study."""
-    values = _normalize(report.metrics, order)
+    values = _normalize(report, order)
+    if report.scores is not None:
+        return _convert_scores(report.scores, values, order)
     warnings = []
 
     has_loss_or_accuracy = "loss" in values or "accuracy" in values
@@ -142,7 +156,7 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
         accuracy = 0.0  # a diverged model, which the other sites must hear about
 
     if order.classes:
-        return ConvertedReport(warnings=("no metrics are reported: the study has classes, so it needs counts=",))
+        return ConvertedReport(warnings=("no metrics are reported: a study with classes needs scores or counts=",))
     if accuracy is None and EXACT_ACCURACY in order.metrics:
         return ConvertedReport(warnings=("no metrics are reported: the study has an accuracy, and metrics has none",))
 
@@ -170,6 +184,44 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     return ConvertedReport(counts=counts, private_counts=private_counts, warnings=tuple(warnings))
 
 
+def _convert_scores(scores: ScoreReport, values: Mapping[str, float | None], order: WorkOrder) -> ConvertedReport:
+    """Add a program's loss and custom metrics to its statistics. Raises RemoteError."""
+    if (scores.classes, scores.multi_label) != (order.classes, order.is_multi_label):
+        raise RemoteError(f"the scores are not of the study's kind, or not for its {order.classes} classes")
+    template = Counts.none(order.classes, multi_label=order.is_multi_label)
+    shared = template.decode_like(scores.counts)
+    kept = template.decode_like(scores.kept)
+
+    warnings = []
+    own = _beside_scores(values)
+    allowed = _allowed_custom_metrics(order)
+    if ignored := [name for name in own if name not in allowed]:
+        warnings.append(_describe_ignored(ignored, order))
+    if not shared.cases:
+        needed = _needed_samples(order)
+        hint = order.study.validation_minimum_hint
+        warnings.append(f"the metrics stay at this site: sharing needs {needed} labelled samples or persons{hint}")
+
+    custom = {name: own.get(name) if name in allowed else None for name in order.metrics}
+    _, _, class_sizes = shared.answers
+    is_small = (class_sizes < MIN_SHARED_SAMPLES) | (shared.cases - class_sizes < MIN_SHARED_SAMPLES)
+    if scores.persons.has_small_class or is_small.any():  # or they would show what ``build_report`` withholds
+        withheld = [_NAMES_BESIDE_SCORES[name] for name in REPORTED_PROPORTIONS]
+        custom = {name: None if name in withheld else value for name, value in custom.items()}
+
+    def complete(counts: Counts) -> bytes:
+        means = _to_counts(counts.cases, values.get("loss"), None, custom)
+        loss = means.loss if "loss" in values else counts.loss
+        return replace(counts, loss=loss, own=means.own, defined=means.defined).encode()
+
+    return ConvertedReport(counts=complete(shared), private_counts=complete(kept), warnings=tuple(warnings))
+
+
+def _beside_scores(values: Mapping[str, float | None]) -> dict[MetricName, float | None]:
+    """Return the custom metrics of a program that reports scores."""
+    return {_NAMES_BESIDE_SCORES.get(name, name): value for name, value in values.items() if name != "loss"}
+
+
 def _shared_sample_count(total: int, order: WorkOrder) -> int:
     """Return how many of a site's validation samples its shared statistics cover; 0 if it has too few to share."""
     shared = total
@@ -178,11 +230,15 @@ def _shared_sample_count(total: int, order: WorkOrder) -> int:
     return 0 if shared < order.study.privacy.validation_minimum else shared
 
 
-def _describe_too_few_samples(total: int, order: WorkOrder) -> str:
+def _needed_samples(order: WorkOrder) -> int:
     needed = order.study.privacy.validation_minimum
     while not _shared_sample_count(needed, order):  # rounding can take a count below the minimum
         needed += 1
+    return needed
 
+
+def _describe_too_few_samples(total: int, order: WorkOrder) -> str:
+    needed = _needed_samples(order)
     hint = order.study.validation_minimum_hint
     return f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}{hint}"
 
@@ -247,11 +303,12 @@ def _monitored_metric_name(order: WorkOrder) -> MetricName:
     return order.study.rounds.watch.replace("_", " ")
 
 
-def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[MetricName, float | None]:
-    """Return the values by the names that a study uses. They include a loss, an accuracy or the monitored metric.
+def _normalize(report: MetricsReport, order: WorkOrder) -> dict[MetricName, float | None]:
+    """Return the values by the names that a study uses. Raises RemoteError.
 
-    Raises RemoteError.
+    Without scores, they include a loss, an accuracy or the monitored metric.
     """
+    metrics = report.metrics
     values: dict[MetricName, float | None] = {}
     for given, name in _study_names(metrics).items():
         if name in values:
@@ -264,7 +321,7 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
             value = min(value, 1.0)
         values[name] = value
 
-    if values.keys().isdisjoint({*_LOSS_AND_ACCURACY, _monitored_metric_name(order)}):
+    if report.scores is None and values.keys().isdisjoint({*_LOSS_AND_ACCURACY, _monitored_metric_name(order)}):
         choices = ", ".join(values) if values else "your metrics"
         raise RemoteError(
             f"metrics has no loss, no accuracy, and not the metric of rounds.watch ({order.study.rounds.watch}): add "
@@ -275,7 +332,7 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
 
 def _study_names(metrics: Mapping[str, float | None]) -> dict[str, MetricName]:
     names = {given: _metric_name(given) for given in metrics}
-    for builtin, pattern in _ALIASES.items():
+    for builtin, pattern in METRIC_ALIASES.items():
         aliases = [given for given, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
         if builtin not in names.values() and len(aliases) == 1:
             names[aliases[0]] = builtin

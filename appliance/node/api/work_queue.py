@@ -455,6 +455,8 @@ class WorkQueue:
         elif report is not None:  # the program has sent a report of its own
             state = msgspec.structs.replace(assignment.data_report.state, packages=report.state.packages)
             assignment.data_report = msgspec.structs.replace(assignment.data_report, state=state)
+        if assignment.persons.max_rows:
+            assignment.data_report = assignment.persons.add_to(assignment.data_report or DataReport())
         assignment.complete(result)
 
     def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task", pid: int = 0) -> None:

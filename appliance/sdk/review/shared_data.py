@@ -50,6 +50,15 @@ def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
     elif study.trains_weights:
         yield "This site's update: the trained weights, which are the numbers that the model learns from its rows."
     yield _VALIDATION_STATISTICS
+    yield from _describe_scores(study)
+
+
+def _describe_scores(study: Study) -> Iterator[str]:
+    if not study.task.is_built_in and study.privacy.epsilon is None:
+        yield (
+            "If the code reports a classifier's scores: how many validation rows of each class have each score. "
+            "Members see this histogram, pooled over the sites, in which one row can have a bin of its own."
+        )
 
 
 def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
@@ -61,6 +70,8 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
         )
     elif study.is_evaluation_only:
         yield _VALIDATION_STATISTICS
+    if study.is_evaluation_only:
+        yield from _describe_scores(study)
 
     if study.task.threshold is not None:
         yield (

@@ -1,15 +1,24 @@
 """Runs a script's ``evaluate``, and reads what it returns."""
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+import numpy as np
+
 from appliance.common.errors import OperatorError
+from appliance.protocol.metrics import METRIC_ALIASES
+from appliance.protocol.settings import Privacy
+from appliance.protocol.versioning import SCORES_VERSION
 from appliance.site.payloads import to_count, to_number
 from appliance.site.pytorch.kept_state import forked_random_state
 from appliance.site.pytorch.notices import Notices
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.script_module import ScriptModule
+from appliance.site.score_arrays import SCORE_NAMES, Array, find_arrays, read_scores
+from appliance.site.scores import Scores
 from appliance.site.work import Work
 from appliance.system.steps import counting_forward_passes
 
@@ -24,10 +33,26 @@ class Evaluation:
     """One model's results on this site's validation set.
 
     Attributes:
-        metrics: the numbers by name; None stands for one that is not finite.
+        own: the script's numbers by name; None stands for one that is not finite.
+        scores: None unless the script has returned a classifier's scores.
     """
 
-    metrics: Mapping[str, float | None] = field(default_factory=dict)
+    own: Mapping[str, float | None] = field(default_factory=dict)
+    scores: Scores | None = None
+
+    @property
+    def metrics(self) -> dict[str, float | None]:
+        """``own``, and the loss, the accuracy and the AUROC of the scores unless the script has them."""
+        metrics = dict(self.own)
+        scored = self.scores and self.scores.counts().metrics()
+        if not scored:
+            return metrics
+
+        for name, value in (("loss", scored.loss), ("accuracy", scored.accuracy), ("auroc", scored.auroc)):
+            has_own = any(re.fullmatch(METRIC_ALIASES[name], own.replace("_", " "), re.IGNORECASE) for own in self.own)
+            if value is not None and not has_own:
+                metrics[name] = value
+        return metrics
 
     def __str__(self) -> str:
         parts = []
@@ -56,6 +81,7 @@ class Evaluator:
         self._module = module
         self._ranks = ranks
         self._notices = notices
+        self._has_read_scores = False
 
     def run(self) -> Evaluation:
         """Evaluate the model as it is. The result is empty without ``evaluate``, and on all ranks but 0."""
@@ -73,9 +99,73 @@ class Evaluator:
                 'evaluate must return the metrics by name, such as {"loss": 0.4, "accuracy": 0.9}, but it returned '
                 f"{'none' if isinstance(returned, Mapping) else type(returned).__name__}; omit it if there are none"
             )
-        return Evaluation({name: to_number(name, value) for name, value in returned.items()})
+
+        arrays = find_arrays(returned, self.samples)
+        own = {name: _to_metric(name, value) for name, value in returned.items() if name not in arrays}
+        if not arrays or not self.samples:
+            return Evaluation(own)
+        return Evaluation(own, self._read_scores(arrays))
 
     def submit(self, work: Work, evaluation: Evaluation, train_samples: int) -> None:
-        """Submit the model's present weights, with the evaluation of the work's base model."""
+        """Submit the model's present weights, with the evaluation of the work's base model. Raises OperatorError."""
         weights = self._module.state_dict()
-        work.submit(weights, samples=train_samples, metrics=evaluation.metrics, validation_samples=self.samples)
+        scores = evaluation.scores
+        if scores is not None and self._takes_scores(work, scores):
+            privacy = msgspec.convert(work.study["privacy"], Privacy)
+            work._submit_scores(weights, train_samples, evaluation.own, scores.report(privacy))
+            return
+
+        metrics = evaluation.metrics
+        if "auroc" not in evaluation.own:
+            metrics.pop("auroc", None)  # a mean of the sites' values would pass for the pooled one
+        work.submit(weights, samples=train_samples, metrics=metrics, validation_samples=self.samples)
+
+    def _read_scores(self, arrays: Mapping[str, Array]) -> Scores:
+        scores = read_scores(arrays)
+        if np.isnan(scores.logits).any():
+            problem = "the scores that evaluate returns have NaN; check the validation data and the learning rate"
+            if not self._has_read_scores:
+                raise OperatorError(problem)
+            # An earlier model had none, so this one has diverged. The study can only roll it back if sites report it.
+            self._notices.add("nan-scores", problem)
+        self._has_read_scores = True
+
+        if scores.is_multi_label and (scores.targets.sum(axis=1) == 1).all():
+            self._notices.add(
+                "one-hot",
+                "targets has a column for each class, so the scores count as multi-label, but each sample has exactly "
+                "one label. If the classes exclude each other, return targets.argmax(1)",
+            )
+        return scores
+
+    def _takes_scores(self, work: Work, scores: Scores) -> bool:
+        """Return whether the study is a classifier's. Raises OperatorError if it has other classes."""
+        is_supported = work.order.get("protocol", 0) >= SCORES_VERSION
+        if is_supported and work._defines_metrics:
+            return True
+        if not is_supported or not work.classes:
+            self._notices.add(
+                "scores-unused",
+                "the study has only the means of the metrics, and no pooled AUROC. Scores need a study that began "
+                f"with protocol {SCORES_VERSION} (p2pfl-node member finalize), at a site whose script returns them",
+            )
+            return False
+
+        own = _describe_classes(scores.classes, is_multi_label=scores.is_multi_label)
+        expected = _describe_classes(work.classes, is_multi_label=work.order["is_multi_label"])
+        if own != expected:
+            raise OperatorError(
+                f"this site's scores are for {own}, and the study has {expected}; return the same shapes at all sites"
+            )
+        return True
+
+
+def _to_metric(name: str, value: Any) -> float | None:
+    try:
+        return to_number(name, value)
+    except OperatorError as error:
+        raise OperatorError(f"{error}. Only these may have a row for each sample: {', '.join(SCORE_NAMES)}") from None
+
+
+def _describe_classes(count: int, *, is_multi_label: bool) -> str:
+    return f"{count} independent labels" if is_multi_label else f"{count} classes"

@@ -34,6 +34,7 @@ def federate_trainer(
     study: str | None = None,
     local: LayerPatterns = (),
     same: Mapping[str, Any] | None = None,
+    scores: bool = False,
 ) -> None:
     """Make the next ``trainer.fit`` of Lightning, or ``trainer.train`` of Hugging Face, take part in a study.
 
@@ -44,6 +45,9 @@ def federate_trainer(
     spans the study. It validates and saves only global models. Its optimizer, scheduler and gradient scaler survive a
     restart, like any further objects in ``keep``. Outside a study, the trainer is unchanged. The other arguments are
     those of ``federate``.
+
+    With ``scores``, the study gets a classifier's results, such as the pooled AUROC. They come from the logits and
+    labels of Hugging Face's evaluation, or from the ``logits`` and ``targets`` that ``validation_step`` returns.
 
     Raises OperatorError.
     """
@@ -60,7 +64,7 @@ def federate_trainer(
     arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
     rounds = TrainerRounds(membership, arguments)
     callback = _new_callback(library)
-    callback.attach(trainer, rounds)
+    callback.attach(trainer, rounds, scores=scores)
 
 
 def _require_version(library: str) -> None:

@@ -3,6 +3,7 @@
 One epoch of the trainer's loop is one of the study's epochs or, with ``max_steps``, the steps of one round.
 """
 
+import contextlib
 import json
 import math
 import sys
@@ -11,6 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from appliance.common.errors import OperatorError
 from appliance.site.pytorch.batch_stream import BatchStream, set_epoch
 from appliance.site.pytorch.evaluation import NO_METRICS
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
@@ -93,8 +95,45 @@ class _RoundLoader:
         return iter(self.loader)
 
 
+def _require_logits(trainer: Any) -> None:
+    """Raise OperatorError unless the trainer's evaluation ends with the logits of one validation set."""
+    if trainer.preprocess_logits_for_metrics is not None or trainer.args.batch_eval_metrics:
+        raise OperatorError(
+            "scores=True needs all logits as they are: remove preprocess_logits_for_metrics and batch_eval_metrics"
+        )
+    if trainer.eval_dataset is None or isinstance(trainer.eval_dataset, dict):
+        raise OperatorError("scores=True needs a trainer with exactly one eval_dataset")
+
+
+@contextlib.contextmanager
+def _collecting_scores(trainer: Any, scores: dict[str, Any]) -> Iterator[None]:
+    """Put the logits and labels of an evaluation into ``scores``. The trainer has gathered them from all ranks."""
+    evaluation_loop = trainer.evaluation_loop
+
+    def collect(*arguments: Any, **keywords: Any) -> Any:
+        keywords["prediction_loss_only"] = False
+        output = evaluation_loop(*arguments, **keywords)
+        logits = output.predictions
+        if isinstance(logits, tuple | list):  # hidden states follow the logits
+            logits = logits[0]
+        if logits is not None and output.label_ids is not None:
+            scores.update(logits=logits, targets=output.label_ids)
+        return output
+
+    trainer.evaluation_loop = collect
+    try:
+        yield
+    finally:
+        trainer.evaluation_loop = evaluation_loop
+    if not scores:
+        raise OperatorError("scores=True needs a model that returns logits, and labels in eval_dataset (label_names)")
+
+
 class HuggingFaceHooks:
-    def attach(self, trainer: Any, rounds: TrainerRounds) -> None:
+    def attach(self, trainer: Any, rounds: TrainerRounds, *, scores: bool) -> None:
+        if scores:
+            _require_logits(trainer)
+        self._has_scores = scores
         self._trainer = trainer
         self._rounds = rounds
         self._resumed_state: dict[str, Any] = {}
@@ -246,16 +285,18 @@ class HuggingFaceHooks:
         control.should_save = False
         control.should_evaluate = False
 
-    def _evaluate(self) -> Mapping[str, float]:
+    def _evaluate(self) -> Mapping[str, Any]:
         """Do with the global model what the trainer does at an evaluation and at a checkpoint."""
         trainer = self._trainer
         args = trainer.args
         has_trained = self._progress["has_trained"]  # alone, the trainer neither selects nor schedules by step 0
 
         results = {}
+        scores: dict[str, Any] = {}
         is_best = False
         if trainer.eval_dataset is not None:
-            results = trainer._evaluate(None, self._ignored_keys, skip_scheduler=not has_trained)
+            with _collecting_scores(trainer, scores) if self._has_scores else contextlib.nullcontext():
+                results = trainer._evaluate(None, self._ignored_keys, skip_scheduler=not has_trained)
             is_best = has_trained and trainer._determine_best_metric(metrics=results, trial=None)
 
         saves_best = args.load_best_model_at_end or args.save_strategy == "best"
@@ -270,7 +311,7 @@ class HuggingFaceHooks:
         for name, value in results.items():
             if name.startswith(_METRIC_PREFIX) and not name.endswith(_TIMING_SUFFIXES):
                 metrics[name.removeprefix(_METRIC_PREFIX)] = value
-        return metrics
+        return metrics | scores
 
     def _pass_length(self) -> int | None:
         try:

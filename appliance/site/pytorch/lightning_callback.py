@@ -14,6 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.site.pytorch.batch_stream import BatchStream, set_epoch
 from appliance.site.pytorch.evaluation import NO_METRICS
 from appliance.site.pytorch.lightning_checkpoints import GlobalCheckpoints, find_model_checkpoints, has_base
+from appliance.site.pytorch.lightning_scores import Batch, join_batches, read_batch
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
 
 
@@ -61,7 +62,10 @@ class _RoundBatches:
 
 
 class LightningHooks:
-    def attach(self, trainer: Any, rounds: TrainerRounds) -> None:
+    def attach(self, trainer: Any, rounds: TrainerRounds, *, scores: bool) -> None:
+        self._has_scores = scores
+        self._scored_batches: list[Batch] | None = None
+        """None unless the global model's scores are being collected."""
         self._rounds = rounds
         self._batches: _RoundBatches | None = None
         self._pass_schedulers: list[tuple[Any, int]] = []
@@ -196,6 +200,10 @@ class LightningHooks:
             progress = trainer.fit_loop.epoch_progress.current
             progress.processed = min(progress.processed, trainer.max_epochs - 1)
 
+    def on_validation_batch_end(self, _trainer: Any, _module: Any, outputs: Any, *_: Any, **__: Any) -> None:
+        if self._scored_batches is not None:
+            self._scored_batches.append(read_batch(outputs))
+
     def on_fit_end(self, trainer: Any, _module: Any) -> None:
         self._rounds.finish()
         self._rounds.load_global_model()  # a callback may have replaced it with an average of this site's weights
@@ -215,11 +223,19 @@ class LightningHooks:
         if self._has_validation_set:
             earlier = dict(trainer.callback_metrics)
             trainer.limit_val_batches = self._limit_val_batches
+            self._scored_batches = [] if self._has_scores else None
             results = _validate(trainer)
+            scores = join_batches(self._scored_batches or [], trainer)
+            self._scored_batches = None
             trainer.limit_val_batches = 0
 
             logged = {name: value for name, value in trainer.callback_metrics.items() if value is not earlier.get(name)}
-            metrics = _select_metrics(results, logged)
+            metrics = _select_metrics(results, logged) | scores
+            if not metrics:
+                raise OperatorError(
+                    'validation_step logs no metric: call self.log("val_loss", ...) in it, or give fit no validation '
+                    "loader"
+                )
             self._step_plateau_schedulers(trainer, module, logged, has_trained=has_trained)
 
         if has_trained:
@@ -260,11 +276,6 @@ def _select_metrics(results: list[dict[str, Any]], logged: Mapping[str, Any]) ->
         is_repeated = name.endswith("_epoch") or f"{name}_epoch" in metrics
         if not is_repeated and (not has_results or name.endswith("loss")):
             metrics.setdefault(name, value)
-
-    if not metrics:
-        raise OperatorError(
-            'validation_step logs no metric: call self.log("val_loss", ...) in it, or give fit no validation loader'
-        )
     return metrics
 
 

@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.score_statistics import min_published_bin
-from appliance.common.small_counts import MIN_SHARED_SAMPLES, min_shared_rows
+from appliance.aggregation.shared_persons import has_class_of_few_persons
+from appliance.common.small_counts import min_shared_rows
 from appliance.trainer.datasets.rearrangement import Indices
 from appliance.trainer.evaluation.key_arrays import earlier_copies
 from appliance.trainer.evaluation.loaded_samples import find_classes
@@ -38,15 +39,6 @@ def limit_rows(
     if has_class_of_few_persons(persons[selected], classes[selected]):
         selected = rounded(candidates[ranks == 0])
     return selected
-
-
-def has_class_of_few_persons(persons: NDArray[np.int64], classes: NDArray[np.int64]) -> bool:
-    """Return whether a small class has more rows than persons. Its rows would pass for persons, also in the total."""
-    for label in np.unique(classes):
-        of_class = persons[classes == label]
-        if len(np.unique(of_class)) < min(len(of_class), MIN_SHARED_SAMPLES):
-            return True
-    return False
 
 
 def _rank_within_persons(persons: NDArray[np.int64]) -> Indices:

@@ -7,9 +7,10 @@ import torch
 from torch import nn
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
+from appliance.aggregation.shared_persons import SharedPersons
 from appliance.trainer.datasets.rearrangement import Indices, find_persons
 from appliance.trainer.evaluation.evaluator import Evaluator, HeartbeatCallback
-from appliance.trainer.evaluation.shared_samples import SharedPersons, count_persons, select_shared
+from appliance.trainer.evaluation.shared_samples import count_persons, select_shared
 from appliance.trainer.task import Task
 
 

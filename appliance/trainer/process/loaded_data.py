@@ -65,13 +65,7 @@ class LoadedData:
         persons = evaluation.persons
         if evaluation.is_limited:
             return replace(self._loaded_report, warnings=warnings, rows_per_person=persons.max_rows)
-        return replace(
-            self._loaded_report,
-            state=replace(self._loaded_report.state, rows_per_person=persons.shared_bound),
-            warnings=warnings,
-            rows_per_person=persons.max_rows,
-            has_small_class=persons.has_small_class,
-        )
+        return persons.add_to(replace(self._loaded_report, warnings=warnings))
 
     @functools.cached_property
     def _loaded_report(self) -> DataReport:

@@ -1,0 +1,136 @@
+"""``federate`` and ``federate_trainer`` with scores, against the node's side of the site API."""
+
+import importlib
+
+import msgspec
+import pytest
+import torch
+from sklearn.metrics import roc_auc_score
+from torch import nn
+from torch.utils.data import DataLoader
+
+from appliance.common.errors import OperatorError
+from appliance.federation.runtime.work_results import local_counts
+from appliance.protocol.model_metadata import MAX_LOSS
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from p2pfl_node import declare_operators, federate, federate_trainer
+from tests.unit.site.one_site_study import OneSiteStudy
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory"), pytest.mark.filterwarnings("ignore")]
+
+INPUTS = torch.randn(50, 4, generator=torch.Generator().manual_seed(0))
+TARGETS = (INPUTS[:, 0] + INPUTS[:, 1] > 0).long()
+ROWS = [{"inputs": inputs, "labels": label} for inputs, label in zip(INPUTS, TARGETS, strict=True)]
+SIZES = {"train_samples": 50, "val_samples": 50}
+
+
+class ClassifierStudy(OneSiteStudy):
+    """Its orders have the classes and the metrics of its initial model."""
+
+    def __init__(self, folder, protocol=PROTOCOL_VERSION):
+        super().__init__(folder, [1, 2])
+        self.outputs = {"protocol": protocol}
+        assign = self.node.assign
+        self.node.assign = lambda order: assign(msgspec.structs.replace(order, **self.outputs))
+
+    def _ask(self, kind, round_, base):
+        weights = super()._ask(kind, round_, base)
+        result = self.assignment.wait()
+        if kind == "first":
+            self.outputs.update(classes=result.classes, metrics=result.metrics)
+        else:
+            self.metrics = local_counts(self.assignment.order, result).metrics(by_class=True)
+        return weights
+
+
+class Classifier(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(4, 2)
+
+    def forward(self, inputs, labels):
+        logits = self.layer(inputs)
+        return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
+
+
+def run_loop(study, evaluate):
+    with study.running():
+        list(federate(nn.Linear(4, 2), evaluate, **SIZES, **study.arguments))
+
+
+def fit_lightning(network, arguments):
+    lightning = importlib.import_module("lightning.pytorch")
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.network = network
+
+        def training_step(self, batch, _):
+            return self.network(**batch)["loss"]
+
+        def validation_step(self, batch, _):
+            return {"logits": self.network(**batch)["logits"], "targets": batch["labels"]}
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    trainer = lightning.Trainer(max_epochs=2, logger=False, enable_checkpointing=False)
+    federate_trainer(trainer, **arguments, scores=True)
+    trainer.fit(Module(), DataLoader(ROWS, 16), DataLoader(ROWS, 16))
+
+
+def fit_hugging_face(network, arguments):
+    transformers = importlib.import_module("transformers")
+    settings = transformers.TrainingArguments("output", num_train_epochs=2, learning_rate=0.02, report_to="none")
+    trainer = transformers.Trainer(network, settings, train_dataset=ROWS, eval_dataset=ROWS)
+    federate_trainer(trainer, **arguments, scores=True)
+    trainer.train()
+
+
+@pytest.mark.parametrize("fit", [fit_lightning, fit_hugging_face])
+def test_trainer_reports_the_auroc_of_the_global_model(tmp_path, fit):
+    declare_operators()
+    torch.manual_seed(0)
+    network = Classifier()
+    with ClassifierStudy(tmp_path).running() as study:
+        fit(network, SIZES | study.arguments)
+
+    probabilities = network.layer(INPUTS).softmax(1)[:, 1].detach()
+    assert study.metrics.auroc == pytest.approx(roc_auc_score(TARGETS, probabilities), abs=0.002)
+    assert study.metrics.by_class.samples == tuple(TARGETS.bincount().tolist())
+
+
+def test_persons_reach_the_nodes_minimum_counts(tmp_path):
+    study = ClassifierStudy(tmp_path)
+    persons = torch.where(TARGETS == 1, -1, torch.arange(50))
+    run_loop(study, lambda: {"logits": list(INPUTS[:, 0].bfloat16()), "targets": TARGETS, "persons": persons})
+
+    report = study.assignment.data_report
+    assert report.has_small_class
+    assert report.state.rows_per_person >= report.rows_per_person > 10
+
+
+def test_earlier_protocol_gets_only_means_and_a_notice(tmp_path):
+    study = ClassifierStudy(tmp_path, protocol=6)
+    run_loop(study, lambda: {"logits": INPUTS[:, 0], "targets": TARGETS})
+
+    assert study.metrics.accuracy == pytest.approx(((INPUTS[:, 0] > 0) == TARGETS).float().mean())
+    assert study.metrics.auroc is None
+    assert "scores-unused" in study.assignment.notices
+
+
+def test_nan_after_valid_scores_counts_as_a_diverged_model(tmp_path):
+    study = ClassifierStudy(tmp_path)
+    factors = iter([1.0])
+    run_loop(study, lambda: {"logits": INPUTS[:, 0] * next(factors, torch.nan), "targets": TARGETS})
+
+    assert study.metrics.loss == pytest.approx(MAX_LOSS)
+
+
+def test_nan_in_the_first_scores_is_an_error():
+    def evaluate():
+        return {"logits": INPUTS[:, 0] * torch.nan, "targets": TARGETS}
+
+    with pytest.raises(OperatorError, match="NaN"):
+        list(federate(nn.Linear(4, 2), evaluate, epochs=1, **SIZES))
