@@ -11,6 +11,15 @@ from appliance.sdk.views.models import LineageEntry
 VERSIONS_WITH_ABSENCES = 100
 """Only this many recent versions name the absent sites, because that list grows with the cluster."""
 
+ScalarMetrics = dict[str, float | dict[MetricName, float]]
+
+
+class SitePoint(Struct, frozen=True, omit_defaults=True):
+    """One site's metrics for a version, in the form of ``CurvePoint``."""
+
+    metrics: ScalarMetrics
+    margins: dict[MetricName, float] = {}
+
 
 class CurvePoint(Struct, frozen=True, omit_defaults=True):
     """The fields of a ``LineageEntry`` whose size is bounded. Metrics have six significant digits.
@@ -18,6 +27,7 @@ class CurvePoint(Struct, frozen=True, omit_defaults=True):
     Attributes:
         metrics: the scalar metrics that are defined, with the task's custom ones under ``own``.
         times: ``training_s``, ``transfer_s`` and ``waiting_s``.
+        sites: the sites that have shared metrics. The cluster retains these for only a few versions.
     """
 
     version: Version
@@ -27,12 +37,13 @@ class CurvePoint(Struct, frozen=True, omit_defaults=True):
     updates: int
     duration_s: float
     study_round: int | None = None
-    metrics: dict[str, float | dict[MetricName, float]] | None = None
+    metrics: ScalarMetrics | None = None
     times: tuple[float, ...] = ()
     absent: dict[NodeName, str] = {}
     rolled_back_to: Version | None = None
     because: str = ""
     margins: dict[MetricName, float] = {}
+    sites: dict[NodeName, SitePoint] = {}
 
 
 def lineage_since(node: NodeBackend, study: StudyName | None, since: Version) -> list[LineageEntry]:
@@ -70,11 +81,20 @@ def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
         absent=entry.absent if is_recent else {},
         rolled_back_to=entry.rolled_back_to,
         because=entry.because,
-        margins={name: _rounded(margin) for name, margin in entry.margins.items()},
+        margins=_rounded_values(entry.margins),
+        sites=_site_points(entry),
     )
 
 
-def _scalar_metrics(metrics: Metrics) -> dict[str, float | dict[MetricName, float]]:
+def _site_points(entry: LineageEntry) -> dict[NodeName, SitePoint]:
+    points = {}
+    for site, result in entry.sites.items():
+        if result.metrics is not None:
+            points[site] = SitePoint(metrics=_scalar_metrics(result.metrics), margins=_rounded_values(result.margins))
+    return points
+
+
+def _scalar_metrics(metrics: Metrics) -> ScalarMetrics:
     built_in = {
         "accuracy": metrics.accuracy if metrics.has_accuracy else None,
         "loss": metrics.loss,
@@ -86,13 +106,17 @@ def _scalar_metrics(metrics: Metrics) -> dict[str, float | dict[MetricName, floa
         "specificity": metrics.specificity,
     }
 
-    scalars: dict[str, float | dict[MetricName, float]] = {}
+    scalars: ScalarMetrics = {}
     for name, value in built_in.items():
         if isinstance(value, int | float):  # an undefined metric is None or UNSET
             scalars[name] = _rounded(value)
     if metrics.own:
-        scalars["own"] = {name: _rounded(value) for name, value in metrics.own.items()}
+        scalars["own"] = _rounded_values(metrics.own)
     return scalars
+
+
+def _rounded_values(values: dict[MetricName, float]) -> dict[MetricName, float]:
+    return {name: _rounded(value) for name, value in values.items()}
 
 
 def _rounded(value: float) -> float:

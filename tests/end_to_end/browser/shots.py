@@ -22,6 +22,8 @@ STUDY_PAGES = (
     "typical#/study/costs",
     "typical#/compare?study=loans&study=loans-slow",
     "validated#/study/mortality",
+    "scripts#/study/three",
+    "scripts#/study/forty",
 )
 
 

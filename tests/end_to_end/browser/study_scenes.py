@@ -268,6 +268,41 @@ def _put_validated(node, name, options, internal, external, center, description=
     node.summaries[name] = summary_of(node.details[-1].view, groups, event=options["classes"][1])
 
 
+def script_metrics(number: int, site: int = -1) -> Metrics:
+    """Return the metrics of a script that overfits. Site 2 hardly learns, and -1 stands for all sites."""
+    decay = math.exp(-number / 4)
+    if site == 2:
+        decay = 0.9
+    loss = 0.4 + 1.6 * decay + 0.01 * number + 0.1 * math.sin(7 * site)
+    return Metrics(0.9 - 0.6 * decay + 0.05 * math.sin(5 * site), loss, 120, own={"train loss": 0.05 + 1.9 * decay})
+
+
+def with_sites(entries: list[LineageEntry], sites, versions) -> list[LineageEntry]:
+    """Add the sites' results to some versions."""
+
+    def reports(number: int) -> dict[str, SiteResultView]:
+        return {
+            site: SiteResultView(480, 1 / len(sites), script_metrics(number, index), 1.4, False)
+            for index, site in enumerate(sites)
+        }
+
+    return [
+        replace(each, sites=reports(each.study_round or 0)) if each.version in versions else each for each in entries
+    ]
+
+
+def scripts() -> StudiesNode:
+    """Scripts with a training loss: at 3 sites, at 40 sites whose early results are dropped, and without sharing."""
+    node, entries = StudiesNode(), history(20, script_metrics)
+    study = Study("three", task=TaskSettings("script"), rounds=Rounds(last=30, watch="loss"), privacy=SHARED)
+    node.put(study, with_sites(entries, scenes.NODES[:3], range(1, 22)), state="training")
+
+    hospitals = [f"university-hospital-{number}" for number in range(40)]
+    node.put(replace(study, name="forty"), with_sites(entries, hospitals, [3, *range(17, 22)]), state="paused")
+    node.put(replace(study, name="pooled", privacy=Privacy("sum"), rounds=Rounds(watch="accuracy")), entries)
+    return node
+
+
 def analyses() -> StudiesNode:
     """Two finished trainings, and after them analyses in each state."""
     node = StudiesNode()
@@ -285,6 +320,7 @@ NODES: dict[str, Callable[[], StudiesNode]] = {
     "extreme": extreme,
     "large": large,
     "validated": validated,
+    "scripts": scripts,
     "analyses": analyses,
 }
 

@@ -8,6 +8,7 @@ import {
   formatMetricOf,
   isPercentage,
   isProportion,
+  isTrainingLoss,
   metricLabel,
   metricValue,
   watchedMetric,
@@ -54,6 +55,12 @@ export function metricScale(metric, allSeries, { required, parts }) {
 export function plottedMetrics(study, points) {
   if (study.only_judges) return [];
   return memo(`metrics ${study.name}`, [points, study.watch], () => availableMetrics(points, watchedMetric(study)));
+}
+
+/** Return the name of the training loss if it shares this metric's chart, or else undefined. */
+export function pairedMetric(study, points, metric) {
+  if (metric !== "loss") return undefined;
+  return plottedMetrics(study, points).find(isTrainingLoss);
 }
 
 /** Return the point of a version, or undefined if there is none. The points' versions are consecutive. */
@@ -117,8 +124,11 @@ function participationText(point) {
   return text;
 }
 
-function describe(study, point, metric) {
-  const facts = [evaluationText(point, metric), originText(point)];
+function describe(study, points, point, metric) {
+  const facts = [evaluationText(point, metric)];
+  const paired = pairedMetric(study, points, metric);
+  if (paired && point.metrics) facts.push(evaluationText(point, paired));
+  facts.push(originText(point));
   if (point.version === study.best?.version) facts.push("best model");
   if (store.report) return facts.join(" · ");
 
@@ -167,6 +177,10 @@ function drawPlot(study, points, bestPoint, metric, size) {
 
   const x = roundScale(points[0].round, points.at(-1).round, { parts: size.xParts });
   const allSeries = hasMargins ? [pairs, lower, upper] : [pairs];
+  const paired = pairedMetric(study, points, metric);
+  const trainingPairs = paired ? series(points, paired) : [];
+  if (paired) allSeries.push(trainingPairs);
+
   const required = hasBest ? [bestValue] : [];
   const y = metricScale(metric, allSeries, { required, parts: size.yParts });
 
@@ -176,13 +190,15 @@ function drawPlot(study, points, bestPoint, metric, size) {
     {},
     hasMargins && band(x, y, lower, upper),
     rollbacks,
+    paired && line(x, y, trainingPairs, "training-loss"),
     line(x, y, pairs),
     hasBest && dot(x, y, [bestPoint.round, bestValue], { kind: "best", radius: size.bestRadius }),
   );
 
   const isBestSurpassed = pairs.some(([, value]) => isBetter(study, value, bestValue));
-  const offScaleCount = pairs.filter(([, value]) => isOffScale(y, value)).length;
-  return { x, y, marks, isBestSurpassed, hasMargins, hasBest, hasRollbacks: rollbacks.length > 0, offScaleCount };
+  const offScaleCount = [...pairs, ...trainingPairs].filter(([, value]) => isOffScale(y, value)).length;
+  const hasRollbacks = rollbacks.length > 0;
+  return { x, y, marks, paired, isBestSurpassed, hasMargins, hasBest, hasRollbacks, offScaleCount };
 }
 
 function cachedPlot(study, points, metric, size) {
@@ -216,6 +232,7 @@ function mainCurveTitle(study, plot, metric) {
   if (hints.length > 0) title.push(` ${hints.join(", ")}`);
 
   const curveLegend = legend(
+    plot.paired && [legendEntry("series", "validation"), legendEntry("series training-loss", "training")],
     plot.hasBest && legendEntry("best", bestModelLabel(study, plot, metric)),
     plot.hasMargins && legendEntry("whisker", "99 % margin of DP noise"),
     plot.hasRollbacks && legendEntry("rollback", "rollback"),
@@ -230,7 +247,7 @@ export function mainCurve(study, points, metric) {
   const { x, y, marks } = plot;
   const point = selectedPoint(points);
   const version = `Version ${point.version}`;
-  const description = describe(study, point, metric);
+  const description = describe(study, points, point, metric);
 
   const range = {
     label: `${metricLabel(metric)} by version`,
@@ -256,9 +273,14 @@ export function mainCurve(study, points, metric) {
   );
 }
 
+function lossLegend(point, trainingLoss) {
+  const value = formatMetricOf(point, trainingLoss, { extraDigits: 1 });
+  return legend(legendEntry("series", "validation"), legendEntry("series training-loss", `training ${value}`));
+}
+
 /** Draw a small chart, with the value of the selected version in its title. */
 export function smallCurve(study, points, metric) {
-  const { x, y, marks, offScaleCount } = cachedPlot(study, points, metric, SMALL_CHART);
+  const { x, y, marks, paired, offScaleCount } = cachedPlot(study, points, metric, SMALL_CHART);
   const point = selectedPoint(points);
   const value = formatMetricOf(point, metric, { extraDigits: 1 });
 
@@ -275,6 +297,7 @@ export function smallCurve(study, points, metric) {
     { key: metric },
     h("div", { class: "chart-title" }, h("p", {}, title), h("p", {}, value)),
     chart({ x, y, kind: "small", attributes }, marks, cursorMarks(x, y, point, metric)),
+    paired && lossLegend(point, paired),
   );
 }
 

@@ -17,6 +17,8 @@ const LABELS = new Map([
 const NEVER_WATCHED = ["sensitivity", "specificity", "calibration_error"];
 /** The proportions that are shown as percentages. The others are fractions, as in a study's summary. */
 const PERCENTAGES = ["accuracy", "sensitivity", "specificity"];
+/** Matches "train loss", "training/loss", "Loss/train" and the like. The node turns underscores into spaces. */
+const TRAINING_LOSS = /^(train(ing)?[ ./-]?loss|loss[ ./-]train(ing)?)( epoch)?$/i;
 const CUSTOM_SUFFIX = " (custom)";
 const MIN_DECIMALS = 1;
 const MAX_DECIMALS = 6;
@@ -36,6 +38,10 @@ export function isProportion(metric) {
 
 export function isPercentage(metric) {
   return PERCENTAGES.includes(metric);
+}
+
+export function isTrainingLoss(metric) {
+  return TRAINING_LOSS.test(metric);
 }
 
 export function watchedMetric({ watch }) {

@@ -2,7 +2,15 @@
 
 import { analysisCards, analysisSites } from "./analysis.js";
 import { calibrationCard } from "./calibration.js";
-import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
+import {
+  findVersion,
+  mainCurve,
+  noCurveReason,
+  pairedMetric,
+  plottedMetrics,
+  smallCurve,
+  valueTable,
+} from "./curves.js";
 import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
 import { capitalize, count, number, plural } from "./format.js";
@@ -11,6 +19,7 @@ import { formatMetricOf, hasNoise, metricLabel, studyResult } from "./metrics.js
 import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { reviewCards, reviewOrigin } from "./review.js";
 import { compareLink, studyLink } from "./routes.js";
+import { siteCurveCard } from "./site_curves.js";
 import { forestCard, siteCard } from "./sites.js";
 import { curvesOf, detailsOf, methodsOf, store, summaryOf } from "./store.js";
 import {
@@ -178,7 +187,9 @@ function curveCard(study, curves, details) {
   const isScript = details?.study.task?.name === "script";
   const [mainMetric, ...otherMetrics] = metrics;
   const largeCurve = mainCurve(study, points, mainMetric);
-  const smallCurves = otherMetrics.map((metric) => smallCurve(study, points, metric));
+  const pairedMetrics = metrics.map((metric) => pairedMetric(study, points, metric));
+  const smallMetrics = otherMetrics.filter((metric) => !pairedMetrics.includes(metric));
+  const smallCurves = smallMetrics.map((metric) => smallCurve(study, points, metric));
   return card(
     { ...header, subtitle: isScript ? SCRIPT_CURVE_SCOPE : curveScope(study) },
     curves.error && pending(curves),
@@ -369,6 +380,7 @@ function trainingPage(study, detailsEntry) {
   return [
     sections.summary,
     sections.curves,
+    siteCurveCard(study, points),
     sections.performance,
     sections.evaluation,
     sections.effects,

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from appliance.node.api.curves import VERSIONS_WITH_ABSENCES
 from appliance.protocol.model_metadata import ClassResults, Metrics
+from appliance.sdk.views.models import SiteResultView
 from tests.unit.node.api.entries import LOANS, details, entry
 from tests.unit.node.api.fake import FakeNode, served
 
@@ -42,6 +43,15 @@ async def test_curves_hold_only_defined_scalar_metrics_and_recent_absences(tmp_p
     assert points[0]["metrics"] == {"loss": 0.333333, "own": {"loss": 1e15}}
     assert sum("absent" in point for point in points) == VERSIONS_WITH_ABSENCES
     assert "absent" in points[-1]
+
+
+async def test_curves_hold_the_metrics_that_sites_have_shared(tmp_path):
+    node = FakeNode()
+    shared = SiteResultView(10, 0.5, Metrics(0.0, 1 / 3, 10), 1.0, limited=False, margins={"loss": 0.1})
+    node.entries = [entry(0), entry(1, sites={"east": shared, "west": replace(shared, metrics=None)})]
+    first, second = await _get(node, tmp_path, "/v1/curves?study=digits")
+    assert "sites" not in first
+    assert second["sites"] == {"east": {"metrics": {"loss": 0.333333}, "margins": {"loss": 0.1}}}
 
 
 @pytest.mark.parametrize(("query", "names"), [("", ["loans", "b"]), ("?study=b", ["b"]), ("?study=c", [])])
