@@ -14,6 +14,7 @@ from appliance.node.status.formatting import metric_label
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.substitute_loss import is_loss_substituted
 from appliance.sdk.views.models import LineageEntry
 
 BEST_MARK = "*"
@@ -128,6 +129,9 @@ def _table_width(columns: Sequence[_Column], *, gap: int) -> int:
 def _metric_columns(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version | None) -> Iterator[_Column]:
     """Yield a column for the watched metric, the loss, and every other metric that a version has."""
     metrics = {metric.name: metric for metric in (watched, LOSS, *_reported_metrics(lineage))}
+    if is_loss_substituted([entry.metrics for entry in lineage], watched):
+        del metrics[LOSS.name]
+
     for name, metric in metrics.items():
         cells = []
         for entry in lineage:

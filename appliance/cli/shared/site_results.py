@@ -10,6 +10,7 @@ from appliance.common.ids import NodeName, Version
 from appliance.node.status.formatting import format_metric_value, format_percent, metric_label
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
+from appliance.protocol.substitute_loss import is_loss_substituted
 from appliance.sdk.summary_tables import describe_averaged_labels
 from appliance.sdk.views.models import SiteResultView
 
@@ -64,6 +65,9 @@ def _select_metrics(results: Sequence[SiteResultView], watched: MetricSpec) -> l
         candidates = [_AUROC] if watched == ACCURACY else [watched, _AUROC]
 
     reported = [result.metrics for result in results if result.metrics is not None]
+    if is_loss_substituted(reported, watched):
+        return [watched]
+
     for candidate in candidates:
         is_reported = any(candidate.get_value(metrics) is not None for metrics in reported)
         if is_reported and candidate.name != LOSS.name:

@@ -25,6 +25,7 @@ from appliance.node.summary.site_parts import describe_participation, site_parts
 from appliance.node.summary.suppression import Suppression, plan_suppression
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.study import Study
+from appliance.protocol.substitute_loss import is_loss_substituted
 from appliance.sdk.summary_tables import describe_averaged_labels
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.studies import StudyView
@@ -86,6 +87,9 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
     groups.append(pooled)
 
     labels = _metric_labels([*groups, *by_site], outcome, state.study)
+    if is_loss_substituted([best.metrics], state.study.rounds.monitored_metric):
+        labels.pop("loss", None)
+
     summary = replace(
         summary,
         version=best.version,

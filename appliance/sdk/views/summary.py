@@ -59,7 +59,7 @@ class Performance(Struct, frozen=True, kw_only=True):
         total_rows: the rows that the sites have; None unless the study shares that number.
         events: the evaluated rows of a binary task's second class; None for other tasks, or if it is not shared.
         rows_text: for display, such as "151 of 800".
-        estimates: by the keys of ``ResultSummary.metrics``. A metric without a value is omitted.
+        estimates: by the keys of ``ResultSummary.metrics``, and a substitute loss. A metric without a value is omitted.
         calibration: the points of the calibration plot, by ascending prediction; empty if there is no plot.
         is_withheld: whether all but the rows are withheld, because the figures would reveal a site's small class.
     """

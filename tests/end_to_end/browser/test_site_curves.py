@@ -7,6 +7,7 @@ import pytest_asyncio
 from msgspec.structs import replace
 from playwright.async_api import Browser, expect
 
+from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Rounds
 from tests.end_to_end.browser import study_scenes
 from tests.end_to_end.browser.conftest import ConsolePage, open_node
@@ -88,3 +89,17 @@ async def test_curve_of_a_built_in_task_grows_and_has_a_gap_where_a_site_was_abs
         await view.settle()
         assert sorted(await _line_lengths(view, "#site-curves .site")) == [2, 4, 7]
         assert view.errors == []
+
+
+async def test_substitute_loss_has_no_curve(browser: Browser) -> None:
+    node = StudiesNode()
+    for name, offset in (("substitute", 0), ("reported", 1)):
+        study = replace(LOANS, name=name, rounds=Rounds(watch="dice", better="higher"))
+        entries = history(
+            3, lambda number, offset=offset: Metrics(0, offset - number / 7, 90, own={"dice": number / 7})
+        )
+        node.put(study, entries)
+    async with open_node(browser, node) as view:
+        for name, expected in (("substitute", ["dice"]), ("reported", ["dice", "Loss"])):
+            await view.open(f"/study/{name}")
+            assert await view.page.locator("#curves .chart-title b").all_inner_texts() == expected

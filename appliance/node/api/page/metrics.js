@@ -20,6 +20,8 @@ const PERCENTAGES = ["accuracy", "sensitivity", "specificity"];
 /** Matches "train loss", "training/loss", "Loss/train" and the like. The node turns underscores into spaces. */
 const TRAINING_LOSS = /^(train(ing)?[ ./-]?loss|loss[ ./-]train(ing)?)( epoch)?$/i;
 const CUSTOM_SUFFIX = " (custom)";
+/** Curves have six significant digits, and sites round their sums to millionths. */
+const SUBSTITUTE_TOLERANCE = 1e-5;
 const MIN_DECIMALS = 1;
 const MAX_DECIMALS = 6;
 
@@ -102,6 +104,16 @@ export function hasMetric(metrics, metric) {
   return metricValue(metrics, metric) !== null;
 }
 
+/** Return whether the loss only repeats a metric, as for a program without a loss (protocol/substitute_loss.py). */
+function isLossSubstituted(metrics, metric) {
+  const value = metricValue(metrics, metric);
+  if (value === null || metric === "loss" || hasMetric(metrics, "accuracy")) return false;
+
+  const magnitude = Math.abs(value);
+  const difference = Math.abs(Math.abs(metrics.loss) - magnitude);
+  return difference <= SUBSTITUTE_TOLERANCE * Math.max(1, magnitude);
+}
+
 /** Return the names of the metrics that have a value in any of the results, beginning with `firstMetric`. */
 export function availableMetrics(results, firstMetric) {
   const allMetrics = results.map((result) => result?.metrics);
@@ -114,6 +126,9 @@ export function availableMetrics(results, firstMetric) {
   }
 
   const candidates = new Set([firstMetric, ...customNames, ...LABELS.keys()]);
+  const hasOwnLoss = allMetrics.some((metrics) => metrics && !isLossSubstituted(metrics, firstMetric));
+  if (!hasOwnLoss) candidates.delete("loss");
+
   const isReported = (metric) => allMetrics.some((metrics) => hasMetric(metrics, metric));
   return [...candidates].filter(isReported);
 }
