@@ -85,6 +85,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
+    from appliance.trainer.process.personal_process import PersonalProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.sandbox_report import SandboxReporter  # noqa: PLC0415 - as above
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
 
@@ -101,7 +102,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         if len(configs) > 1:
             setup = dataclasses.replace(setup, output_label=config.node)
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
-        for process in (SupervisedProcess(setup), AuxiliaryProcess(setup), DryRunProcess(setup, dry_run)):
+        task_processes = SupervisedProcess(setup), AuxiliaryProcess(setup), PersonalProcess(setup)
+        for process in (*task_processes, DryRunProcess(setup, dry_run)):
             processes.append(_LabelledProcess(node=config.node, process=process))
         if _is_service(directory):
             processes.append(SandboxReporter(setup.socket))

@@ -291,7 +291,7 @@ class ScriptReport(Struct, frozen=True, forbid_unknown_fields=True):
     """The state of a bundle's script. It stays at this site.
 
     Attributes:
-        state: ``finishing`` if the script outlasts its study, and takes no more work.
+        state: ``finishing`` at the moment when the script outlasts its study, and takes no more work.
         text: what has happened to the script, or what it does, as the predicate of a sentence.
     """
 

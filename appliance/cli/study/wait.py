@@ -367,7 +367,7 @@ def _is_over(status: Status, view: StudyView) -> bool:
     """Return whether a study is finished, and no ServerApp or script remains to be waited for."""
     if view.state != "finished":
         return False
-    if view.is_script_running:  # the trainer limits its time
+    if view.is_script_running:  # the trainer ends it unless it advances
         return False
     if view.server_app != "running":
         return True
@@ -494,7 +494,7 @@ def _describe_grace(view: StudyView) -> str:
 
 def _update_bar(progress: ProgressReporter, view: StudyView, own_steps: str) -> None:
     if view.state == "finished":
-        program = "the code after the script's loop" if view.is_script_running else "the ServerApp"
+        program = "the script's end" if view.is_script_running else "the ServerApp"
         progress.update(f"waiting for {program}")
         return
     if view.state != "training" or not view.kind.has_model:

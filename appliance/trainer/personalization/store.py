@@ -2,7 +2,7 @@
 
 own/STUDY.json           metadata of the local model, and the ensemble weights for each global model
 own/STUDY.checks         which of those weights were checked against the global model, and the rejected versions
-own/STUDY.safetensors    the local model
+own/STUDY.safetensors    the local model, or a script's own model
 own/STUDY.logits         its cross-fitted validation logits
 own/STUDY.trying         exists during local-only training, and counts the attempts that crashed the process
 own/learning/            the unfinished local-only training of a small model
@@ -11,6 +11,8 @@ own/replaced/            the files of release 0.2, until the retrained model has
 """
 
 import contextlib
+import hashlib
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal, TypeVar
@@ -22,6 +24,7 @@ from msgspec.structs import replace
 from appliance.common.ids import Digest, StudyName, compute_digest
 from appliance.protocol.study import Study
 from appliance.system.files import (
+    fsync_directory,
     prepare_directory,
     quarantine,
     read_if_exists,
@@ -172,6 +175,17 @@ class LocalModelStore:
     def put_model(self, study: StudyName, content: bytes) -> Digest:
         """Durably replace a study's local model, and return its digest."""
         return self._write(study, "safetensors", content)
+
+    def adopt_model(self, study: Study, path: Path) -> None:
+        """Move a script's own model here, without holding it in memory."""
+        with state_errors("read", path), path.open("rb") as file:
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+        self.put(LocalModelRecord(study=study, model=f"sha256:{digest}"))
+
+        target = self._path(study.name, "safetensors")
+        with state_errors("write", target):
+            shutil.move(path, target)
+        fsync_directory(self._directory)
 
     def get_logits(self, record: LocalModelRecord) -> bytes | None:
         """Return the local model's cross-fitted validation logits, or None if their file is missing or corrupt."""

@@ -13,6 +13,7 @@ from appliance.protocol.data_reports import DataReport
 from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.study import Study
 from appliance.site.client import Site
+from appliance.site.own_model import pending_path
 from appliance.site.work_orders import IdlePolicy, WorkOrder
 from appliance.system.checksummed import Absent
 from appliance.system.files import remove_durably, state_errors
@@ -142,7 +143,9 @@ class CheckpointPruner:
                 missing_since[path] = self._missing_since.get(path, now)
                 has_ended = now >= missing_since[path] + self._grace_s
             else:
-                has_ended = name in info.refused or info.studies[name] == "finished"
+                has_personal_epochs = pending_path(path, name).exists()
+                is_done = info.studies[name] == "finished" and not has_personal_epochs
+                has_ended = name in info.refused or is_done
             if has_ended:
                 _remove(path)
         self._missing_since = missing_since

@@ -58,6 +58,11 @@ def failure_path(scratch: str | Path) -> Path:
     return Path(scratch, "failure.json")
 
 
+def own_model_path(scratch: Path) -> Path:
+    """Return the file in which a script leaves the site's own model."""
+    return scratch / "own.safetensors"
+
+
 def wait_marker(scratch: Path) -> Path:
     """Return a file that exists while this package's own code waits on purpose, in a program's process."""
     return scratch / "waits"

@@ -15,6 +15,7 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
+from appliance.site.own_model import OWN_MODEL_VARIABLE
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import bootstrap
@@ -87,6 +88,8 @@ def program_environment(study: Study, site: "SiteSettings", code: Path, scratch:
         CHECKPOINTS_VARIABLE: str(site.checkpoints or ""),
     }
 
+    if site.checkpoints:  # only a trainer stores the model
+        environment[OWN_MODEL_VARIABLE] = str(bootstrap.own_model_path(scratch).absolute())
     if site.data.path:
         environment["P2PFL_DATA"] = str(site.data.path.absolute())
     if site.machine.device == "cpu":

@@ -54,6 +54,7 @@ class HangWatch:
 
         self._sampled_at = now
         self._idle_s = 0.0
+        self._without_advance_s = 0.0
         self._usage = Usage()
         self._position = before_start.work, before_start.advances
         self._reported_work: int | None = None
@@ -88,6 +89,25 @@ class HangWatch:
         if self._reported_work == info.work:
             return False
         return self._on_hang(site, info.work)
+
+    def hangs_without_work(self, advance: int, now: float) -> bool:
+        """Look at a script in its personal epochs, which have no deadline. ``advance`` changes with each step."""
+        if now < self._sampled_at + self._interval_s:
+            return False
+        elapsed_s = min(now - self._sampled_at, 2 * self._interval_s)
+        self._sampled_at = now
+        self._idle_s += elapsed_s
+        self._without_advance_s += elapsed_s
+
+        if self._has_used_resources() or not self._program.may_restart:
+            self._idle_s = 0.0
+        if self._position != (None, advance):
+            self._position = None, advance
+            self._idle_s = 0.0
+            self._without_advance_s = 0.0
+
+        advance_limit_s = max(MAX_START_UP_S, self._program.study.rounds.longest_wait_s)
+        return self._idle_s >= self._limit_s or self._without_advance_s >= advance_limit_s
 
     def _has_used_resources(self) -> bool:
         """Return whether the program has computed, read or written since it became idle."""

@@ -1,10 +1,11 @@
 """The trainer's supervision of bundled programs: the one that does a study's work, and the ServerApps."""
 
 import contextlib
+import fcntl
 import logging
 import math
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
@@ -20,7 +21,7 @@ from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
-from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
+from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, SiteInfo, WorkOrder
 from appliance.task_types.registry import task_type
 from appliance.trainer.flower.exchange_files import server_folder
 from appliance.trainer.flower.outcome import describe_outcome
@@ -33,11 +34,19 @@ from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.hangs import HangWatch
 from appliance.trainer.programs.output_log import LOG_FILE
+from appliance.trainer.programs.own_model import OwnModel
 from appliance.trainer.programs.package_versions import add_remedy
 from appliance.trainer.programs.preparation_watch import PreparationWatch
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
-from appliance.trainer.programs.script_end import finish_script, report_script
+from appliance.trainer.programs.script_end import (
+    STOPPED,
+    TRAINS_PERSONAL_EPOCHS,
+    WAITS_FOR_HOURS,
+    defer_termination,
+    finish_script,
+    report_script,
+)
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
@@ -127,6 +136,7 @@ class ProgramRunner:
         study = order.study
         workspace = workspace_path(self.directory, study)
         log_hint = f"its output is in {workspace / LOG_FILE}"
+        own = OwnModel(self.directory, study)
         problem = ""
         try:
             with site:  # closing its connection lets the program take the work
@@ -134,17 +144,16 @@ class ProgramRunner:
                 before_start = info_decoder.decode(site.ask("GET", "/v1/site"))
                 program, bundle = self._prepare(site, study)
                 data.report_packages(site, program.package_versions)
-            with contextlib.closing(program):
-                log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
-                echo = LineEcho(self.output_label) if self.output_label else RawEcho()
-                program.start_training(workspace, self.socket, echo)
+            with self._running(program, own, fcntl.LOCK_SH):
                 hangs = HangWatch(program, workspace / LOG_FILE, before_start, self._hung_work, system_clock())
                 status = self._wait(site, order, program, data, hangs)
+                own.collect(program)
                 if status is _Outcome.HUNG:  # the node gives this process the same order again
                     self._hung_work = hangs.restarted_work
                     program.kill()
                 elif status is _Outcome.OUTLASTS_STUDY:
-                    problem = finish_script(site, program, self.approvals, self._hand_over)
+                    self._hand_over(site, study)
+                    problem = finish_script(site, program, self.approvals, own, hangs)
                 elif status is _Outcome.UNNEEDED:
                     problem = _ENDED_EARLY
                 if isinstance(status, _Outcome):
@@ -161,7 +170,7 @@ class ProgramRunner:
             return
         finally:
             self._kill_orphans()
-            _report_end(site, study, problem, log_hint)  # after ``close`` has saved the program's files
+            self._report_end(site, own, problem)  # after ``close`` has saved the program's files
 
         pending_work = info.work
         if pending_work is None or info.work_study != study.digest:
@@ -179,8 +188,63 @@ class ProgramRunner:
             log_hint = f"the traceback is in {workspace / LOG_FILE}"
         site.fail(f"{add_remedy(str(failure), study)}; {log_hint}", pending_work)
 
-    def _hand_over(self) -> None:
-        """Leave the site's work and its ServerApps to another process."""
+    def resume(self, own: OwnModel, *, is_last_attempt: bool) -> bool:
+        """Run the script of a finished study, for its personal epochs. Return whether it has failed."""
+        study = own.study
+        log_path = workspace_path(self.directory, study) / LOG_FILE
+        defer_termination()
+        with Site(self.socket) as site:
+            report_script(site, study, "running", TRAINS_PERSONAL_EPOCHS)
+            try:
+                program, _ = self._prepare(site, study)
+                with self._running(program, own, fcntl.LOCK_EX):
+                    hangs = HangWatch(program, log_path, SiteInfo(), restarted_work=None, now=system_clock())
+                    problem = finish_script(site, program, self.approvals, own, hangs)
+            except NodeGoneError:
+                return False
+            except OperatorError as error:
+                problem = f"can't continue its personal epochs: {add_remedy(str(error), study)}"
+
+            has_failed = own.is_pending and problem not in (STOPPED, WAITS_FOR_HOURS)
+            self._report_end(site, own, problem, gives_up=has_failed and is_last_attempt)
+        return has_failed
+
+    @contextlib.contextmanager
+    def _running(self, program: Program, own: OwnModel, lock: int) -> Iterator[None]:
+        study = program.study
+        workspace = workspace_path(self.directory, study)
+        with own.locked(lock), contextlib.closing(program):
+            log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
+            echo = LineEcho(self.output_label) if self.output_label else RawEcho()
+            program.start_training(workspace, self.socket, echo)
+            yield
+
+    def _report_end(self, site: Site, own: OwnModel, problem: str, *, gives_up: bool = False) -> None:
+        study = own.study
+        log_hint = f"its output is in {workspace_path(self.directory, study) / LOG_FILE}"
+        if problem == _ENDED_EARLY:  # it starts again for the next work
+            log.info("study %s: its program was ended, because it has no work", study.name)
+        elif problem:
+            log.warning("study %s: its program %s; %s", study.name, problem, log_hint)
+        if not _is_script(study):
+            return
+
+        if gives_up:
+            report_script(site, study, "failed", f"{problem}; {log_hint}. To try again, restart the trainer")
+        elif own.is_pending and self._continues(site, study, problem):
+            report_script(site, study, "running", "is started again for its personal epochs")
+        elif problem:
+            report_script(site, study, "failed", f"{problem}; {log_hint}")
+        else:
+            report_script(site, study, "ended")
+
+    def _continues(self, site: Site, study: Study, problem: str) -> bool:
+        return problem != STOPPED and fetch_study_state(site, self.approvals, study) is LocalStudyState.FINISHED
+
+    def _hand_over(self, site: Site, study: Study) -> None:
+        """Leave the site's work and its ServerApps to another process, and only wait for the study's script."""
+        defer_termination()
+        report_script(site, study, "finishing")  # first, because it releases the work that the script holds
         with self._server_apps_lock:
             self._has_handed_over.set()
             for start_id in list(self._server_apps):
@@ -210,6 +274,7 @@ class ProgramRunner:
             data.report(site)
             self.approvals.admit_program_data(order, data.has_data_of)
             if is_script:
+                OwnModel(self.directory, study).collect(program)
                 report_script(site, study, "running")
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
@@ -330,17 +395,3 @@ class ProgramRunner:
 def _is_script(study: Study) -> bool:
     """Return whether the bundle's own code has the loop, so that more code may follow it."""
     return task_type(study.task).runner_module is None
-
-
-def _report_end(site: Site, study: Study, problem: str, log_hint: str) -> None:
-    if problem == _ENDED_EARLY:  # it starts again for the next work
-        log.info("study %s: its program was ended, because it has no work", study.name)
-    elif problem:
-        log.warning("study %s: its program %s; %s", study.name, problem, log_hint)
-    if not _is_script(study):
-        return
-
-    if problem:
-        report_script(site, study, "failed", f"{problem}; {log_hint}")
-    else:
-        report_script(site, study, "ended")

@@ -1,10 +1,9 @@
-"""Lets a script finish the code after its loop, and tells the node how it has ended."""
+"""Lets a script finish its personal epochs and the code after its loop, and tells the node how it has ended."""
 
 import contextlib
 import logging
 import signal
 import threading
-from collections.abc import Callable
 
 import msgspec
 
@@ -14,12 +13,19 @@ from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import ScriptReport, ScriptState
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer.programs.hangs import HangWatch
+from appliance.trainer.programs.own_model import OwnModel
 from appliance.trainer.programs.program import Program
-from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state
+from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
 MIN_LIMIT_S = 10.0
 """A study with short rounds still leaves its script this long."""
+TRAINS_PERSONAL_EPOCHS = "trains its personal epochs"
+WAITS_FOR_HOURS = "waits for the training hours, to continue its personal epochs"
+STOPPED = "was killed before its end, because the trainer was stopped"
 _POLL_INTERVAL_S = 0.5
+
+_is_stopping = threading.Event()
 
 log = logging.getLogger(__name__)
 
@@ -30,36 +36,64 @@ def report_script(site: Site, study: Study, state: ScriptState, text: str = "") 
         site.ask("PUT", f"/v1/programs/{study.digest}/state", msgspec.json.encode(report))
 
 
-def finish_script(site: Site, program: Program, approvals: TrainerApprovals, hand_over: Callable[[], None]) -> str:
-    """Wait for the script of a finished study. Return why it has failed or must be killed; otherwise "".
+def is_outside_hours(site: Site) -> bool:
+    """Return False also if the node can't tell."""
+    try:
+        policy = site.spare_time()
+    except OperatorError:
+        return False
+    return policy["studies"] is not None and not policy["may_train"]
 
-    Args:
-        hand_over: makes another process do the site's work.
-    """
+
+def finish_script(site: Site, program: Program, approvals: TrainerApprovals, own: OwnModel, hangs: HangWatch) -> str:
+    """Wait for the script of a finished study. Return why it has failed or must be killed; otherwise ""."""
     study = program.study
-    is_stopping = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: is_stopping.set())
-    report_script(site, study, "finishing")  # first, because it releases the work that the script holds
-    hand_over()
-
     limit_s = max(study.rounds.deadline_s, MIN_LIMIT_S)
-    log.info("study %s has finished; its script may run for another %g s", study.name, limit_s)
+    log.info("study %s has finished; the code after its script's loop may run for %g s", study.name, limit_s)
     deadline = system_clock() + limit_s
     while True:
         status = program.wait(_POLL_INTERVAL_S)
+        own.collect(program)
+        if status == 0 and own.is_pending:
+            own.discard_state()
+            return "has left its loop during the personal epochs, so this site has no model of its own"
         if status == 0:
             return ""
         if status is not None:
             return f"failed after the study's end: {program.failure()}"
 
-        if is_stopping.is_set():
-            return "was killed before its end, because the trainer was stopped"
-        if system_clock() > deadline:
-            return f"was killed {limit_s:g} s after the study's end; to give it more time, raise rounds.deadline_s"
-
+        if _is_stopping.is_set():
+            return STOPPED
         state = fetch_study_state(site, approvals, study)
         if state is LocalStudyState.REFUSED:
             return "was killed before its end, because this site has refused the study"
-        if state is LocalStudyState.ABSENT:
+        if state is LocalStudyState.ABSENT or _has_started_again(site, study):
             return "was killed before its end, because the study was deleted"
-        report_script(site, study, "finishing")
+
+        activity = ""
+        if own.is_pending:
+            if is_outside_hours(site):
+                return WAITS_FOR_HOURS
+            if hangs.hangs_without_work(own.read_advance(), system_clock()):
+                program.dump_stacks()
+                program.kill()
+                return "hung in its personal epochs, and was killed"
+            deadline = system_clock() + limit_s
+            activity = TRAINS_PERSONAL_EPOCHS
+        if system_clock() > deadline:
+            return f"was killed {limit_s:g} s after the study's end; to give it more time, raise rounds.deadline_s"
+        report_script(site, study, "running", activity)
+
+
+def defer_termination() -> None:
+    """From here on, let SIGTERM end ``finish_script``, so that the script's files are saved."""
+    signal.signal(signal.SIGTERM, lambda *_: _is_stopping.set())
+
+
+def _has_started_again(site: Site, study: Study) -> bool:
+    try:
+        info = info_decoder.decode(site.ask("GET", "/v1/site"))
+    except OperatorError:
+        return False
+    states = info.studies or {}
+    return info.work_study == study.digest and states.get(study.name) != "finished"

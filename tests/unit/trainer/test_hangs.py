@@ -128,3 +128,22 @@ def test_preparation_lasts_only_while_it_advances(advances_until_s, hangs_again,
         watch.check(min(now, advances_until_s), now, hangs_again=False)
     with pytest.raises(OperatorError):
         watch.check(min(fails_at_s, advances_until_s), fails_at_s, hangs_again=hangs_again)
+
+
+@pytest.mark.parametrize(
+    ("usage", "advance", "expected_s"),
+    [
+        (lambda _: Usage(), lambda now: now // 100, None),
+        (lambda _: Usage(), lambda _: 0, 210),
+        (lambda now: Usage(cpu_s=now), lambda now: now // 1500, None),
+        (lambda now: Usage(cpu_s=now), lambda _: 0, MAX_START_UP_S + 10),
+    ],
+)
+def test_personal_epochs_last_for_as_long_as_they_advance(tmp_path, usage, advance, expected_s):
+    run = Run(tmp_path, usage)
+    hung_at = None
+    while hung_at is None and run.now < 3 * MAX_START_UP_S:
+        run.now += 1
+        if run.watch.hangs_without_work(advance(run.now), run.now):
+            hung_at = run.now
+    assert hung_at == expected_s

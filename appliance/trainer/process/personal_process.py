@@ -1,0 +1,100 @@
+"""Starts a script again for its unfinished personal epochs, for which the node has no work order."""
+
+import logging
+import os
+import signal
+from collections import Counter
+from typing import NoReturn
+
+import msgspec
+
+from appliance.common.errors import ApplianceError
+from appliance.common.ids import Digest, Monotonic
+from appliance.site.client import Site
+from appliance.trainer.process.dry_run_process import REQUEST_TIMEOUT_S
+from appliance.trainer.process.supervisor import clean_up_child, fork_child
+from appliance.trainer.process.task_process import ProcessSetup, init_process
+from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer.programs.own_model import OwnModel, find_pending
+from appliance.trainer.programs.runner import ProgramRunner
+from appliance.trainer.programs.script_end import WAITS_FOR_HOURS, is_outside_hours, report_script
+from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state
+
+MAX_FAILURES = 3
+"""After this many failed starts for one study, only a new trainer tries again."""
+
+log = logging.getLogger(__name__)
+
+
+class PersonalProcess:
+    """The resumed scripts of one node, one at a time."""
+
+    def __init__(self, setup: ProcessSetup) -> None:
+        self._setup = setup
+        self._approvals = TrainerApprovals(setup.approvals, setup.directory, setup.read_datasets)
+        self._failures = Counter[Digest]()
+        self._child: tuple[int, Digest] | None = None
+
+    def poll(self, _: Monotonic, /, *, stopping: bool) -> bool:
+        """Start or end the child as needed; return whether it is running."""
+        if self._child is not None:
+            self._poll_child(*self._child, stopping=stopping)
+        elif not stopping:
+            try:
+                self._start_if_due()
+            except (ApplianceError, OSError, msgspec.MsgspecError) as error:
+                log.warning("can't continue a script's personal epochs: %s", error)
+        return self._child is not None
+
+    def _poll_child(self, pid: int, study: Digest, *, stopping: bool) -> None:
+        exited_pid, status = os.waitpid(pid, os.WNOHANG)
+        if exited_pid:
+            clean_up_child(pid)
+            self._child = None
+            if status:
+                self._failures[study] += 1
+        elif stopping:
+            os.kill(pid, signal.SIGTERM)
+
+    def _start_if_due(self) -> None:
+        for own in find_pending(self._setup.directory):
+            if self._is_due(own):
+                pid = fork_child()
+                if not pid:
+                    self._serve(own)
+                self._child = pid, own.study.digest
+                return
+
+    def _is_due(self, own: OwnModel) -> bool:
+        if self._failures[own.study.digest] >= MAX_FAILURES or own.is_script_running():
+            return False
+
+        with Site(self._setup.socket, REQUEST_TIMEOUT_S) as site:
+            if fetch_study_state(site, self._approvals, own.study) is not LocalStudyState.FINISHED:
+                return False
+            if is_outside_hours(site):
+                report_script(site, own.study, "running", WAITS_FOR_HOURS)
+                return False
+        return True
+
+    def _serve(self, own: OwnModel) -> NoReturn:
+        setup = self._setup
+        has_failed = True
+        try:
+            init_process()
+            runner = ProgramRunner(
+                approvals=self._approvals,
+                settings_for=setup.program_settings,
+                read_datasets=setup.read_datasets,
+                socket=setup.socket,
+                directory=setup.directory,
+                hand_over=lambda: None,  # this process has no work to leave
+                output_label=setup.output_label,
+            )
+            is_last_attempt = self._failures[own.study.digest] == MAX_FAILURES - 1
+            has_failed = runner.resume(own, is_last_attempt=is_last_attempt)
+        except BaseException:  # it must not unwind into the parent's code
+            log.exception("study %s: can't continue the personal epochs", own.study.name)
+        finally:
+            logging.shutdown()
+            os._exit(int(has_failed))

@@ -1,0 +1,87 @@
+"""The trainer's side of a script's own model: the state of its personal epochs, and the result."""
+
+import contextlib
+import fcntl
+import logging
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from appliance.protocol.study import Study
+from appliance.site.own_model import PENDING_MAGIC, pending_path
+from appliance.site.work_orders import WorkOrder
+from appliance.system.checksummed import read_or_default
+from appliance.system.files import remove_durably, state_errors
+from appliance.trainer.loading.workspace import CHECKPOINT_DIR, KEPT_STATE_PREFIX, kept_state_path, workspace_path
+from appliance.trainer.personalization.store import LocalModelStore
+from appliance.trainer.programs.bootstrap import own_model_path
+from appliance.trainer.programs.program import Program
+
+_order_decoder = msgspec.json.Decoder(WorkOrder)
+
+log = logging.getLogger(__name__)
+
+
+class OwnModel:
+    """Methods raise StateError."""
+
+    def __init__(self, trainer_dir: Path, study: Study) -> None:
+        self.study = study
+        self._store = LocalModelStore(trainer_dir)
+        self._workspace = workspace_path(trainer_dir, study)
+        self._pending = pending_path(kept_state_path(trainer_dir, study), study.name)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the script has personal epochs that are not done. They may be yet to begin."""
+        return self._pending.exists()
+
+    def read_advance(self) -> int:
+        """Return a number that changes whenever the personal epochs advance."""
+        try:
+            return self._pending.stat().st_mtime_ns
+        except FileNotFoundError:
+            return 0
+
+    def collect(self, program: Program) -> None:
+        """Store the model that the script has left, if there is one."""
+        path = own_model_path(program.scratch)
+        if path.exists():
+            self._store.adopt_model(self.study, path)
+            log.info("study %s: stored this site's own model", self.study.name)
+            self.discard_state()
+
+    def discard_state(self) -> None:
+        """End the personal epochs for good."""
+        if self.is_pending:
+            remove_durably(self._pending)
+            shutil.rmtree(self._pending.parent, ignore_errors=True)
+
+    @contextlib.contextmanager
+    def locked(self, operation: int) -> Iterator[None]:
+        """Hold the lock that shows that the script runs. With ``LOCK_NB``, raises BlockingIOError if it is taken."""
+        with state_errors("open", self._workspace):
+            self._workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
+            descriptor = os.open(self._workspace, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, operation)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def is_script_running(self) -> bool:
+        with contextlib.suppress(BlockingIOError), self.locked(fcntl.LOCK_EX | fcntl.LOCK_NB):
+            return False
+        return True
+
+
+def find_pending(trainer_dir: Path) -> list[OwnModel]:
+    """Return the own models whose personal epochs are not done. Raises StateError."""
+    pattern = pending_path(Path(CHECKPOINT_DIR, f"{KEPT_STATE_PREFIX}*"), "*")
+    orders = [
+        read_or_default(None, path, PENDING_MAGIC, _order_decoder.decode) for path in trainer_dir.glob(str(pattern))
+    ]
+    return [OwnModel(trainer_dir, order.study) for order in orders if order is not None]
