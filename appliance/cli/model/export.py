@@ -32,6 +32,7 @@ from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.jobs.model.export_formats import Export
 from appliance.jobs.model.export_job import Converted, ExportJob
+from appliance.jobs.model.own_model import load_script_model
 from appliance.jobs.site_python import prepared_config
 from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.jobs.trainer_links import require_trusted_output
@@ -41,6 +42,7 @@ from appliance.sdk.views.data import ROW_LIMIT_NOTE
 from appliance.sdk.views.models import LineageEntry
 from appliance.system.files import state_errors, write_atomically
 from appliance.system.temp_files import SpoolFile
+from appliance.task_types.registry import task_type
 
 _WITHHELD_NOTE = "The metadata omits this version's metrics, as the report does: they could reveal a site's counts."
 _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personalized one, that needs sudo and --own."
@@ -137,10 +139,16 @@ def export(
 
     api = model_api(config, study)
     entry = api.lineage_entry(version, study)
+    details = api.study(entry.study, archived=True)
+    script_model = None
+    if own and task_type(details.study.task).runs_program:
+        required = None if version == "best" else entry
+        script_model, entry = load_script_model(config, details.study, api.lineage(entry.study), required)
+        version = entry.version
+
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
         model = _download(api, entry, output)
-        details = api.study(entry.study, archived=True)
     warn_of_restarted_selection(version, details.view)
     if _withholds_metrics(api, entry):
         entry = replace(entry, metrics=None, margins={})
@@ -161,6 +169,7 @@ def export(
         own=own,
         has_network_dtypes=has_network_dtypes,
         has_tied_once=tied_once,
+        script_model=script_model,
     )
     if details.study.is_evaluation_only and details.source_study:
         conversion.source = {"study": details.source_study, "version": details.source_version}

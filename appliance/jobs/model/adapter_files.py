@@ -11,6 +11,8 @@ import msgspec
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays
 from appliance.common.errors import OperatorError
 from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
+from appliance.study_setup.exported_model import to_initial_model
+from appliance.study_setup.tensor_file import load_bytes
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
@@ -18,11 +20,16 @@ CONFIG_KEY = "adapter_config"
 """The metadata key under which a program records its adapter's configuration in the initial model."""
 
 
-def program_adapter(model: bytes, config_file: Path | None) -> tuple[dict[str, Any], bytes]:
-    """Return the configuration and the weights of an adapter that the sites' own programs have trained."""
+def program_adapter(model: bytes, config_file: Path | None, own: bytes | None = None) -> tuple[dict[str, Any], bytes]:
+    """Return the configuration and the weights of an adapter that the sites' own programs have trained.
+
+    With ``own``, the weights are those of this site's own model.
+    """
     config = _read_config(model, config_file)
 
     arrays = network_arrays(model)
+    if own is not None:
+        arrays = network_arrays(load_bytes(to_initial_model(own, keeps_added_tensors=True)))  # all in float32
     is_from_federate = SCRIPT_EPOCHS_KEY in read_metadata(model)
     if is_from_federate and config["peft_type"] == "LORA":
         arrays = {_to_peft_name(name): array for name, array in arrays.items()}

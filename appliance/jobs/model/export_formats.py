@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
-from appliance.aggregation.model_description import read_description, read_layout_with_roles, role_of
+from appliance.aggregation.model_description import DESCRIPTION_KEY, read_description, read_layout_with_roles, role_of
 from appliance.aggregation.model_schema import Schema, find_schema_difference
 from appliance.aggregation.serialization import network_arrays, read_metadata, read_network_layout
 from appliance.aggregation.trees.forest import parse_forest
@@ -28,6 +28,7 @@ from appliance.protocol.expectations import describe_expectations
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.sdk.views.models import LineageEntry
+from appliance.site.own_model import BASE_KEY
 from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.tied_tensors import find_tied
 from appliance.study_setup.exported_model import converted_metadata
@@ -47,6 +48,7 @@ METADATA_FILE = "p2pfl-node.json"
 _LOCAL_MODEL_WARNING = (
     "this program includes a local model trained on one site's data alone; it should not leave that site"
 )
+_SCRIPT_MODEL_WARNING = "this model has weights that one site has trained alone; it should not leave that site"
 _OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
 _TIED_KEY = "tied"
 
@@ -58,6 +60,7 @@ class Export:
     Attributes:
         form: the value of ``--format``.
         own: whether to include this site's local model or local layers.
+        script_model: with ``own`` in a script's study, the file that the trainer has stored.
         load_task: creates the study's task; None outside an ``ExportJob``.
         notes: what the operator must know to use the result.
         source: in an evaluation, the ``study`` that had the model and its ``version`` there.
@@ -75,6 +78,7 @@ class Export:
     source: dict[str, object] = field(default_factory=dict)
     has_network_dtypes: bool = False
     has_tied_once: bool = False
+    script_model: bytes | None = None
 
     def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
         """Return whether ``convert`` creates the task, which may read the data and run the study's code."""
@@ -95,13 +99,15 @@ class Export:
         """
         task_type(self.study.task).validate_export(self.study, self.form)
         self.notes += export_notes(self.study.task)
-        if self._local_entries:
+        if self._local_entries and self.script_model is None:
             self.notes.append(self._describe_local_entries())
         if self._expected_inputs:
             self.notes.append(self._expected_inputs)
         if self._monotone and self.form != "committed":  # the signed bytes are evidence, also of a fault
             self._verify_constraints()
 
+        if self.script_model is not None:
+            return self._export_script_model(adapter_config)
         if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model; remove --own")
         if self.form in PROGRAM_FORMATS:
@@ -122,7 +128,7 @@ class Export:
 
     def weights(self, from_task: Buffer | None = None) -> Buffer:
         """Return a file for ``load_state_dict``: the committed bytes, if they need no change. It is not in memory."""
-        stored = read_tensors(self.model)
+        stored = read_tensors(self.script_model or self.model)
         tensors = {tensor.name: stored[tensor.name] for tensor in read_network_layout(self.model)}
         clamped = self._clamped_variances(tensors)
         tensors |= clamped
@@ -130,7 +136,10 @@ class Export:
             tensors = self._in_network_dtypes(tensors)
 
         added: dict[str, StoredTensor] = {}
-        if from_task is None:
+        if self.script_model is not None:
+            tied = self._tied_names()
+            added = {name: tensor for name, tensor in stored.items() if name not in tensors and name not in tied}
+        elif from_task is None:
             tied = self._tied_names()
         else:
             added, tied = _parse_task_tensors(from_task, tensors)
@@ -142,9 +151,12 @@ class Export:
         metadata = {**schema.to_metadata(), **read_metadata(self.model)}
         if self.has_network_dtypes or self.has_tied_once:
             metadata["format"] = "pt"  # transformers 4 rejects a file whose metadata lacks it
-        elif from_task is None and not added and not clamped and len(tensors) == len(stored):
+        elif from_task is None and not self.own and not added and not clamped and len(tensors) == len(stored):
             return self.model
 
+        if self.script_model is not None:  # it is no conversion of a committed model
+            metadata.pop(DESCRIPTION_KEY, None)
+            return compose_file(tensors | added, {**metadata, BASE_KEY: self.entry.digest})
         self.notes.append("For the evidence check, export the signed bytes with --format committed.")
         metadata = converted_metadata(metadata, self.entry.digest, added)
         return compose_file(tensors | added, metadata)
@@ -157,6 +169,14 @@ class Export:
         if self.form in ("lightgbm", "peft"):
             return self._metadata(task=self.study.task)
         return self._metadata(file_digest=file_digest)
+
+    def _export_script_model(self, adapter_config: Path | None) -> Buffer | dict[str, bytes]:
+        if self.form not in ("safetensors", "peft"):
+            raise OperatorError("a script's own model has only the formats safetensors and peft; remove --format")
+        self.notes.append("This is this site's own model. Any metrics in the metadata are those of the global model.")
+        if self.form == "peft":
+            return self._export_adapter(adapter_config)
+        return self.weights()
 
     def _verify_constraints(self) -> None:
         """Check the study's monotone constraints against every tree, and note them."""
@@ -173,7 +193,7 @@ class Export:
         entries = ", ".join(self._local_entries)
         text = (
             f"The export lacks what the script keeps at each site with local=: {entries}. For a site's whole model, "
-            "save it in the script, after the loop."
+            "add --own, or save it in the script, after the loop."
         )
         if self.form != "peft":
             text += " Load this file with load_state_dict(..., strict=False)."
@@ -261,7 +281,7 @@ class Export:
 
     def _export_adapter(self, config_file: Path | None) -> dict[str, bytes]:
         if self._is_program_adapter(config_file):
-            config, weights = program_adapter(self.model_bytes, config_file)
+            config, weights = program_adapter(self.model_bytes, config_file, self.script_model)
             return adapter_files(config, weights, self.study.task.options)
 
         task = self._task
@@ -397,7 +417,9 @@ class Export:
         if self._monotone and self.form != "committed":
             metadata["monotone"] = self._monotone
         metadata.update(extra)
-        if self.own:
+        if self.script_model is not None:
+            metadata["warning"] = _SCRIPT_MODEL_WARNING
+        elif self.own:
             metadata["warning"] = _LOCAL_MODEL_WARNING
 
         return msgspec.json.format(msgspec.json.encode(metadata), indent=2)

@@ -29,12 +29,15 @@ from appliance.protocol.study import Study
 from appliance.readiness.start import find_origin
 from appliance.sdk.client import NodeApi
 from appliance.sdk.node import Node
+from appliance.site.own_model import BASE_KEY
 from appliance.site.program_model import ProgramModel
+from appliance.site.pytorch.script_module import ScriptModule
 from appliance.study_setup.study_file import read_initial_model
 from appliance.trainer.export.onnx_model import _open_session
 from appliance.trainer.export.synthetic_task import create_synthetic_task
 from appliance.trainer.loading import task_loader
 from appliance.trainer.loading.task_code import code_digest
+from appliance.trainer.personalization.store import LocalModelStore
 from appliance.trainer.task import fingerprint
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.local_layer_state import LocalLayerState
@@ -473,3 +476,27 @@ async def test_adapter_of_program_needs_its_configuration_and_peft_names(site, t
     base = Network(site.task, 0).module
     base[1].load_state_dict(trained.base_model.model[1].state_dict())
     assert_same_outputs(load_adapter(base, site.out), trained)
+
+
+async def test_own_adapter_of_script_has_the_personal_weights_and_the_local_head(site, tmp_path):
+    trained = site.train(adapter=True)
+    module = ScriptModule(trained, local=["*.3.modules_to_save.*"])
+    shared = {name: tensor.float() for name, tensor in module.state_dict().items() if "lora" in name}
+    metadata = {"script_epochs": "3", **module.adapter_metadata()}
+    global_model = safetensors.torch.save({name: tensor * 0 for name, tensor in shared.items()}, metadata)
+    site.commit(TaskSettings("script"), global_model, "fedadam")
+    assert "personal_epochs" in _error_message(await site.invoke("--own"))
+
+    own = safetensors.torch.save(shared | module.local_tensors(), {BASE_KEY: compute_digest(site.model)})
+    (tmp_path / "own").write_bytes(own)
+    LocalModelStore(site.config.state / "trainer").adopt_model(site.study, tmp_path / "own")
+    assert "safetensors and peft" in _error_message(await site.invoke("--own", "--format", "committed"))
+    await site.export("--own", "--format", "peft")
+
+    site.task.options = {}
+    base = Network(site.task, 0).module
+    base[1].load_state_dict(trained.base_model.model[1].state_dict())
+    assert_same_outputs(load_adapter(base, site.out), trained)
+
+    (site.config.state / "trainer/own/digits.safetensors").write_bytes(own[:-1])
+    assert "damaged" in _error_message(await site.invoke("--own", "--format", "peft"))
