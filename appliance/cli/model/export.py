@@ -32,7 +32,7 @@ from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.jobs.model.export_formats import Export
 from appliance.jobs.model.export_job import Converted, ExportJob
-from appliance.jobs.model.own_model import load_script_model
+from appliance.jobs.model.own_model import ScriptModelJob, find_base
 from appliance.jobs.site_python import prepared_config
 from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.jobs.trainer_links import require_trusted_output
@@ -142,8 +142,8 @@ def export(
     details = api.study(entry.study, archived=True)
     script_model = None
     if own and task_type(details.study.task).runs_program:
-        required = None if version == "best" else entry
-        script_model, entry = load_script_model(config, details.study, api.lineage(entry.study), required)
+        script_model = run_job(ScriptModelJob(config=config, study=details.study), LocalSite(file=file, config=config))
+        entry = find_base(script_model, api.lineage(entry.study), required=None if version == "best" else entry)
         version = entry.version
 
     description = describe_version(version, entry)

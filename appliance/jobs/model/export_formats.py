@@ -107,7 +107,7 @@ class Export:
             self._verify_constraints()
 
         if self.script_model is not None:
-            return self._export_script_model(adapter_config)
+            return self._export_script_model(self.script_model, adapter_config)
         if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model; remove --own")
         if self.form in PROGRAM_FORMATS:
@@ -170,9 +170,15 @@ class Export:
             return self._metadata(task=self.study.task)
         return self._metadata(file_digest=file_digest)
 
-    def _export_script_model(self, adapter_config: Path | None) -> Buffer | dict[str, bytes]:
+    def _export_script_model(self, content: bytes, adapter_config: Path | None) -> Buffer | dict[str, bytes]:
         if self.form not in ("safetensors", "peft"):
             raise OperatorError("a script's own model has only the formats safetensors and peft; remove --format")
+
+        stored = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in read_tensors(content).items()}
+        for tensor in read_network_layout(self.model):
+            if stored.get(tensor.name) != (tensor.dtype, tuple(tensor.shape)):
+                raise OperatorError(f"this site's own model does not match the global model in {tensor.name}")
+
         self.notes.append("This is this site's own model. Any metrics in the metadata are those of the global model.")
         if self.form == "peft":
             return self._export_adapter(adapter_config)
