@@ -48,6 +48,15 @@ def test_pruner_removes_only_the_checkpoints_of_studies_that_have_ended(tmp_path
     assert (count_existing(own), count_existing(kept), count_existing(foreign)) == (2, 2, 2)
 
 
+@pytest.mark.parametrize(("refused", "is_kept"), [((), True), (("s",), False)])
+def test_pruner_keeps_the_state_for_personal_epochs_unless_the_study_is_refused(tmp_path, refused, is_kept):
+    (pending,) = create(tmp_path / "checkpoint", f"kept-{DIGEST}/s.personal")
+    site = SimpleNamespace(ask=lambda *_: msgspec.json.encode(SiteInfo(studies={"s": "finished"}, refused=refused)))
+
+    CheckpointPruner(tmp_path, grace_s=60).prune(site, IdlePolicy(studies={"s": f"sha256:{DIGEST}"}), now=0)
+    assert pending.exists() == is_kept
+
+
 def test_pruner_removes_only_local_layers(tmp_path):
     foreign = create(tmp_path / LOCAL_LAYERS_DIR, "copy/index", f"{DIGEST}/notes", f"{DIGEST}/index.unreadable")
     own = create(tmp_path / LOCAL_LAYERS_DIR / DIGEST, "index", f"{DIGEST}.layers")
