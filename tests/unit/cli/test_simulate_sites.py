@@ -38,6 +38,17 @@ os.symlink(data / "step", "outer")
 os.symlink(data, "data")
 assert not (data / "fail").exists()
 """
+PERSONAL_SCRIPT = """\
+import os, pathlib, torch
+from p2pfl_node import federate
+
+step = float(pathlib.Path(os.environ["P2PFL_DATA"], "step").read_text())
+model = torch.nn.Linear(1, 1)
+torch.nn.init.zeros_(model.bias)
+evaluate = lambda: {"loss": model.bias.item()}
+for _ in federate(model, evaluate, train_samples=2000, val_samples=100, epochs=3, personal_epochs=1):
+    model.bias.data += step
+"""
 SITES = ("--data=a", "--data=b", "--data=c", "--rounds=2")
 
 
@@ -66,6 +77,19 @@ def test_alone_trains_each_site_without_averaging_and_a_mean_loss_names_no_winne
     assert [site["global"]["loss"] for site in sites] == pytest.approx([4.01, 4.02, 4.03], abs=1e-3)
     assert [site["global"]["samples"] for site in sites] == [100, 200, 300]
     assert all(site["gains"] == {"global_vs_alone": "unclear"} for site in sites)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_personal_epochs_follow_the_remaining_rounds_and_count_in_training_alone():
+    Path("train.py").write_text(PERSONAL_SCRIPT)
+    result = simulate("train.py", "--data=a", "--data=c", "--alone", "--json")
+    sites = json.loads(result.stdout)["sites"]
+
+    assert result.stderr.rstrip().endswith("--rounds 2")
+    assert [site["global"]["loss"] for site in sites] == pytest.approx([4, 4], abs=1e-3)
+    assert [site["personalized"]["loss"] for site in sites] == pytest.approx([5, 7], abs=1e-3)
+    assert [site["alone"]["loss"] for site in sites] == pytest.approx([3, 9], abs=1e-3)
 
 
 @pytest.mark.slow
