@@ -53,7 +53,8 @@ ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_s
 	tests/unit/trainer/images/test_batch_norm.py::test_mode_continues_a_study_without_the_key_and_resumes_and_exports \
 	$(addprefix tests/unit/trainer/,test_evaluation.py test_fedprox.py test_gradient_checkpointing.py test_local_layers.py) \
 	$(addprefix tests/unit/trainer/,privacy/test_sample_isolation.py tabular/test_task.py personalization/test_local_model.py)
-TRAINER_TESTS := $(addprefix tests/unit/site/test_,federated_adapter.py federated_trainer.py trainer_checkpoints.py trainer_features.py)
+TRAINER_TESTS := $(addprefix tests/unit/site/test_,federated_adapter.py federated_trainer.py trainer_checkpoints.py trainer_features.py) \
+	tests/unit/site/test_federated_scores.py
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
 FLOWER_OLDEST := 1.23.0

@@ -1,11 +1,15 @@
 """``federate`` and ``federate_trainer`` with scores, against the node's side of the site API."""
 
+import functools
 import importlib
+import os
+import subprocess
+import sys
+from pathlib import Path
 
 import msgspec
 import pytest
 import torch
-from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -97,7 +101,8 @@ def test_trainer_reports_the_auroc_of_the_global_model(tmp_path, fit):
         fit(network, SIZES | study.arguments)
 
     probabilities = network.layer(INPUTS).softmax(1)[:, 1].detach()
-    assert study.metrics.auroc == pytest.approx(roc_auc_score(TARGETS, probabilities), abs=0.002)
+    is_ranked_rightly = probabilities[TARGETS == 1, None] > probabilities[TARGETS == 0]
+    assert study.metrics.auroc == pytest.approx(is_ranked_rightly.float().mean().item(), abs=0.002)
     assert study.metrics.by_class.samples == tuple(TARGETS.bincount().tolist())
 
 
@@ -134,3 +139,52 @@ def test_nan_in_the_first_scores_is_an_error():
 
     with pytest.raises(OperatorError, match="NaN"):
         list(federate(nn.Linear(4, 2), evaluate, epochs=1, **SIZES))
+
+
+SPAWNING_SCRIPT = """
+import sys
+
+import torch
+from torch.utils.data import DataLoader
+
+from p2pfl_node import declare_operators, federate_trainer
+
+declare_operators()
+import lightning.pytorch as lightning
+
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+
+    def training_step(self, batch, _):
+        return self.layer(batch[:, None].float()).square().mean()
+
+    def validation_step(self, batch, _):
+        return {"logits": batch - 10.5, "targets": batch > 10}
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.001)
+
+
+if __name__ == "__main__":
+    loader = DataLoader(torch.arange(25), 4)
+    trainer = lightning.Trainer(max_epochs=2, accelerator="cpu", devices=2, strategy="ddp_spawn", logger=False)
+    federate_trainer(trainer, train_samples=25, val_samples=25, site=sys.argv[1], study="s", scores=True)
+    trainer.fit(Module(), loader, loader)
+"""
+
+
+@pytest.mark.release
+@pytest.mark.timeout(400)
+def test_lightning_gathers_each_sample_once_from_two_processes(tmp_path, monkeypatch):
+    Path("train.py").write_text(SPAWNING_SCRIPT)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=os.pathsep)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    study = ClassifierStudy(tmp_path)
+    study.node.wait_for_result = functools.partial(study.node.wait_for_result, within_s=300)  # for three imports
+    with study.running():
+        subprocess.run([sys.executable, "train.py", study.node.socket], check=True)
+
+    assert study.metrics.by_class.correct == (11, 14)
