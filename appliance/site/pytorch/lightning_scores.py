@@ -23,7 +23,8 @@ def read_batch(outputs: Any) -> Batch:
             continue
         rows = outputs[name]
         if isinstance(rows, Tensor):
-            rows = torch.atleast_1d(rows.detach().cpu())  # ``squeeze`` leaves no dimension of a batch of one
+            shape = rows.shape or (1,)  # ``squeeze`` leaves no dimension of a batch of one
+            rows = rows.detach().cpu().reshape(shape)
         batch[name] = rows
     return batch
 
