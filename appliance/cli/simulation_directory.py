@@ -97,6 +97,6 @@ def _render_report(kept: KeptResults, site_names: Mapping[str, str]) -> bytes:
     now = datetime.now(UTC)
     origin = f"Simulated by p2pfl-node {__version__} on {now:%Y-%m-%d at %H:%M} UTC."
     if aliases := [f"{site} is {name}" for site, name in site_names.items() if site != name]:
-        origin += f" The site {', '.join(aliases)}."
+        origin += f" Among the sites, {', '.join(aliases)}."
     warning = "This is a simulation on one machine. No site has approved it, and nothing was signed or encrypted."
     return render_report(model_snapshot(result, now) | {"origin": origin, "warning": warning})
