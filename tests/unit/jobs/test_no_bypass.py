@@ -37,6 +37,7 @@ HARMLESS = (
     "appliance.trainer.vision_hook.install_hook",
     # These describe the result of a job.
     "appliance.local.simulation.events.Events",
+    "appliance.local.simulation.site_result.SiteResult",
     "appliance.trainer.flower.capture.",
     "appliance.trainer.flower.plan.",
     # It tests a permission, and opens nothing.
