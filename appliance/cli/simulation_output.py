@@ -13,6 +13,7 @@ from appliance.cli.shared.rendering import console, table
 from appliance.cli.simulation_comparison import print_sites
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
+from appliance.jobs.simulation.comparison import AUROC
 from appliance.jobs.simulation.training_job import Curve, SimulationResult
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.local.experiment.plots import draw_all
@@ -216,6 +217,8 @@ def _table_columns(curve: Curve, monitored: MetricSpec, *, has_loss: bool) -> It
     for metrics, _ in curve.values():
         if metrics.has_accuracy:
             names.append(ACCURACY.name)
+        if metrics.auroc is not None:
+            names.append(AUROC.name)
         names += without_internal_metrics(metrics.own)
 
     columns: list[MetricSpec] = []
