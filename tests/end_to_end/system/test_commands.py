@@ -254,6 +254,16 @@ def test_job_with_an_input_in_roots_home_sees_no_other_file_of_a_home(machine):
     assert machine.take_probe() == SANDBOX
 
 
+@pytest.mark.smoke
+def test_simulation_in_the_sandbox_gives_root_its_files_and_no_link(machine):
+    after_loop = "\nimport os\nopen('kept.txt', 'w').write('kept')\nos.symlink('/etc/passwd', 'link')\n"
+    machine.draft("kept", 'name = "script"\noptions.script = "main.py"', code=PROBE + SCRIPT + after_loop)
+    machine.run(f"p2pfl-node simulate kept.toml --data table:{DATA} --sites 1 --rounds 1 --out kept")
+    assert machine.take_probe() == SANDBOX
+    assert machine.run("stat -c %U kept/model.safetensors kept/sites/site0/kept.txt") == "root\nroot\n"
+    assert not machine.run("find kept -name link")
+
+
 def test_own_drafts_are_simulated_with_roots_private_files(machine):
     machine.write("code/helper.py", PROBE + "open('vocabulary.txt').close()")
     machine.run("install -m 0644 /dev/null vocabulary.txt")
