@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, StudyName
+from appliance.common.ids import Digest, StudyName, start_id
 from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
@@ -26,6 +26,7 @@ from appliance.federation.studies.provenance import qualified_archived_origin, w
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.federation.validation.membership import requests_needed
 from appliance.node.api.results import build_result, require_result
+from appliance.node.api.site_curves import RecordedRound
 from appliance.node.archive_views import archived_view
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.member_checks import members_view
@@ -139,6 +140,12 @@ class Backend:
         evaluation = self._services.participant_jobs.evaluations.get(name)
         origins = displayed_origins(self._core.studies, [name])
         return lineage_view(state, origins[name], stored=self._core.stored, limit=newest, evaluation=evaluation)
+
+    async def site_curves(self, study: StudyName | None = None) -> list[RecordedRound]:
+        state = self._get_state(study)
+        if state is None:
+            return []
+        return await asyncio.to_thread(self._services.site_curves.read, start_id(state.digest, state.started_at))
 
     def _get_state(self, study: StudyName | None) -> StudyState | None:
         """Return the named study. Without a name, return the most recently trained study, if there is any."""

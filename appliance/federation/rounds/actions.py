@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
 from appliance.federation.studies.archival import ArchivedStudy
 from appliance.protocol.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
-from appliance.protocol.model_metadata import GlobalModel, MaskedSum, RoundKind, WallTime
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum, RoundKind, SiteReports, WallTime
 from appliance.protocol.operator_requests import Change
 
 
@@ -193,6 +193,15 @@ class ArchiveStudy:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordSiteReports:
+    """Add the sites' reports on a model to the node's record. ``start`` is the ``start_id`` of its study."""
+
+    start: str
+    model: GlobalModel
+    reports: SiteReports
+
+
+@dataclass(frozen=True, slots=True)
 class LogMessage:
     """Write a message to the node's log.
 
@@ -212,4 +221,4 @@ CommonAggregatorAction = (
 CommonParticipantAction = StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
 AggregatorAction = CommonAggregatorAction | ExchangeAction | FetchModel | LogMessage
 ParticipantAction = CommonParticipantAction | ExchangeAction | FetchModel | LogMessage
-Action = AggregatorAction | ParticipantAction | SubmitRequest | RemoveModels | ArchiveStudy
+Action = AggregatorAction | ParticipantAction | SubmitRequest | RemoveModels | ArchiveStudy | RecordSiteReports

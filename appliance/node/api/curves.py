@@ -1,24 +1,19 @@
 """The response of ``GET /v1/curves``: a study's lineage, reduced to what the console plots."""
 
+from collections.abc import Iterable
+
 import msgspec
 from msgspec import Struct
 
 from appliance.common.ids import NodeName, StudyName, Version
+from appliance.node.api.curve_values import ScalarMetrics, SitePoint, rounded_values, scalar_metrics, site_point
 from appliance.node.api.node_interface import NodeBackend
-from appliance.protocol.model_metadata import MetricName, Metrics
+from appliance.node.api.site_curves import RecordedRound
+from appliance.protocol.model_metadata import MetricName
 from appliance.sdk.views.models import LineageEntry
 
 VERSIONS_WITH_ABSENCES = 100
 """Only this many recent versions name the absent sites, because that list grows with the cluster."""
-
-ScalarMetrics = dict[str, float | dict[MetricName, float]]
-
-
-class SitePoint(Struct, frozen=True, omit_defaults=True):
-    """One site's metrics for a version, in the form of ``CurvePoint``."""
-
-    metrics: ScalarMetrics
-    margins: dict[MetricName, float] = {}
 
 
 class CurvePoint(Struct, frozen=True, omit_defaults=True):
@@ -27,7 +22,7 @@ class CurvePoint(Struct, frozen=True, omit_defaults=True):
     Attributes:
         metrics: the scalar metrics that are defined, with the task's custom ones under ``own``.
         times: ``training_s``, ``transfer_s`` and ``waiting_s``.
-        sites: the sites that have shared metrics. The cluster retains these for only a few versions.
+        sites: the sites that have shared metrics. Empty if neither the cluster nor this node has kept them.
     """
 
     version: Version
@@ -59,14 +54,26 @@ def lineage_since(node: NodeBackend, study: StudyName | None, since: Version) ->
     return [entry for entry in entries if entry.version >= since]  # a long lineage has gaps
 
 
-def encode_curves(entries: list[LineageEntry]) -> bytes:
-    """Return the entries as a JSON array of ``CurvePoint``."""
+def lacks_site_results(entries: list[LineageEntry]) -> bool:
+    """Return whether the cluster may have dropped results by site. It has those of the latest version, if any exist."""
+    return any(not entry.sites for entry in entries[:-1])
+
+
+def encode_curves(entries: list[LineageEntry], recorded: Iterable[RecordedRound] = ()) -> bytes:
+    """Return the entries as a JSON array of ``CurvePoint``. ``recorded`` fills in missing results by site."""
+    # After a disaster recovery, a version's number can belong to another model.
+    recorded_sites = {(item.version, item.digest): item.sites for item in recorded}
     first_recent = len(entries) - VERSIONS_WITH_ABSENCES
-    points = [_point(entry, is_recent=index >= first_recent) for index, entry in enumerate(entries)]
+    points = []
+    for index, entry in enumerate(entries):
+        sites = _site_points(entry)
+        if not entry.sites:
+            sites = recorded_sites.get((entry.version, entry.digest), {})
+        points.append(_point(entry, sites, is_recent=index >= first_recent))
     return msgspec.json.encode(points)
 
 
-def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
+def _point(entry: LineageEntry, sites: dict[NodeName, SitePoint], *, is_recent: bool) -> CurvePoint:
     times = (entry.training_s, entry.transfer_s, entry.waiting_s)
     return CurvePoint(
         version=entry.version,
@@ -76,13 +83,13 @@ def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
         updates=entry.updates,
         duration_s=round(entry.duration_s, 3),
         study_round=entry.study_round,
-        metrics=None if entry.metrics is None else _scalar_metrics(entry.metrics),
+        metrics=None if entry.metrics is None else scalar_metrics(entry.metrics),
         times=tuple(round(seconds, 3) for seconds in times if seconds is not None),
         absent=entry.absent if is_recent else {},
         rolled_back_to=entry.rolled_back_to,
         because=entry.because,
-        margins=_rounded_values(entry.margins),
-        sites=_site_points(entry),
+        margins=rounded_values(entry.margins),
+        sites=sites,
     )
 
 
@@ -90,34 +97,5 @@ def _site_points(entry: LineageEntry) -> dict[NodeName, SitePoint]:
     points = {}
     for site, result in entry.sites.items():
         if result.metrics is not None:
-            points[site] = SitePoint(metrics=_scalar_metrics(result.metrics), margins=_rounded_values(result.margins))
+            points[site] = site_point(result.metrics, result.margins)
     return points
-
-
-def _scalar_metrics(metrics: Metrics) -> ScalarMetrics:
-    built_in = {
-        "accuracy": metrics.accuracy if metrics.has_accuracy else None,
-        "loss": metrics.loss,
-        "f1": metrics.f1,
-        "auroc": metrics.auroc,
-        "average_precision": metrics.average_precision,
-        "calibration_error": metrics.calibration_error,
-        "sensitivity": metrics.sensitivity,
-        "specificity": metrics.specificity,
-    }
-
-    scalars: ScalarMetrics = {}
-    for name, value in built_in.items():
-        if isinstance(value, int | float):  # an undefined metric is None or UNSET
-            scalars[name] = _rounded(value)
-    if metrics.own:
-        scalars["own"] = _rounded_values(metrics.own)
-    return scalars
-
-
-def _rounded_values(values: dict[MetricName, float]) -> dict[MetricName, float]:
-    return {name: _rounded(value) for name, value in values.items()}
-
-
-def _rounded(value: float) -> float:
-    return float(f"{value:.6g}")

@@ -9,6 +9,7 @@ from aiohttp import web
 from appliance.analysis.result_view import ResultView
 from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
+from appliance.node.api.site_curves import RecordedRound
 from appliance.node.status.finished_studies import FinishedStudies
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
@@ -42,6 +43,9 @@ class NodeBackend(Protocol):
         ``newest`` limits the result to that many recent models; 0 returns all. Raises OperatorError for an unknown
         study.
         """
+
+    async def site_curves(self, study: StudyName | None = None) -> list[RecordedRound]:
+        """Return the results by site that this node has recorded. Raises OperatorError for an unknown study."""
 
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order, and then of this node's proposals."""

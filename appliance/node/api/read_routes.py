@@ -14,7 +14,7 @@ from appliance.analysis.display.tables import encode_display
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError
 from appliance.node.api.console import console_routes
-from appliance.node.api.curves import encode_curves, lineage_since
+from appliance.node.api.curves import encode_curves, lacks_site_results, lineage_since
 from appliance.node.api.importance import encode_importance
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
@@ -39,10 +39,14 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
         since = request.query.get("since", "0")
         if not since.isdecimal() or len(since) > _MAX_VERSION_DIGITS:
             return web.Response(status=400, text="since must be a version number\n")
+        study = request.query.get("study")
+        recorded = []
         with on_operator_error(web.HTTPNotFound):
-            entries = lineage_since(backend.node, request.query.get("study"), int(since))
+            entries = lineage_since(backend.node, study, int(since))
+            if lacks_site_results(entries):  # so an open console does not read the file again in each round
+                recorded = await backend.node.site_curves(study)
 
-        body = await asyncio.to_thread(encode_curves, entries)  # a long lineage must not delay heartbeats
+        body = await asyncio.to_thread(encode_curves, entries, recorded)  # a long lineage must not delay heartbeats
         response = web.Response(
             body=body, content_type="application/json", zlib_executor_size=_COMPRESS_IN_THREAD_BYTES
         )

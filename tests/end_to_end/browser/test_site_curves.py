@@ -46,9 +46,8 @@ async def test_few_sites_have_a_color_each_and_values_for_the_keyboard(scripts: 
 async def test_worst_of_many_sites_can_be_found_and_highlighted(scripts: ConsolePage) -> None:
     await scripts.open("/study/forty")
     card = scripts.page.locator("#site-curves")
-    assert await _line_lengths(scripts, "#site-curves .site") == [5] * 40
-    assert await scripts.ticks("#site-curves", "x") == [16, 17, 18, 19, 20]
-    await expect(card.locator(".command")).to_contain_text("--follow")
+    assert await _line_lengths(scripts, "#site-curves .site") == [6] * 40  # one line, also across missing versions
+    await expect(card).to_contain_text("lacks")
 
     for _ in ("ascending", "descending"):
         await card.get_by_role("button", name="Loss").click()

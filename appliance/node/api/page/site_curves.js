@@ -1,4 +1,4 @@
-// Each site's learning curve, for the versions whose results by site the cluster retains.
+// Each site's learning curve.
 
 import { chart, isOffScale, legend, legendEntry, line, pointing, rule, slider } from "./charts.js";
 import { findVersion, metricScale, selectRound, series, setCursor } from "./curves.js";
@@ -9,11 +9,13 @@ import { currentRoute, setQuery } from "./routes.js";
 import { roundScale } from "./scales.js";
 import { store } from "./store.js";
 import { table } from "./tables.js";
-import { card, command, metricChoice, note, siteName } from "./widgets.js";
+import { card, metricChoice, note, siteName } from "./widgets.js";
 
 /** More sites can't be told apart by color, so their curves are gray, except for one that the user selects. */
 const MAX_COLORED_SITES = 7;
 const POOLED_LABEL = "All sites";
+const MISSING_VERSIONS =
+  "This node lacks some versions' results by site: it thins a long study, and can miss rounds while offline.";
 
 function resultOf(point, site) {
   if (!Object.hasOwn(point.sites ?? {}, site)) return undefined;
@@ -25,9 +27,7 @@ function retainedPoints(points) {
   const last = points.findLastIndex((point) => point.sites);
   if (last < 0) return [];
 
-  // The results of a much earlier best model would leave little room for the curves.
-  let first = points.findIndex((point, index) => point.sites && points[index + 1]?.sites);
-  if (first < 0) first = points.findIndex((point) => point.sites);
+  const first = points.findIndex((point) => point.sites);
   return points.slice(first, last + 1);
 }
 
@@ -38,16 +38,17 @@ function collectResults(study, allPoints) {
   const results = entries.map(([, result]) => result);
   return {
     points,
+    evaluated: points.filter((point) => point.sites),
     sites: [...names].sort((a, b) => a.localeCompare(b, "en", { numeric: true })),
     metrics: availableMetrics(results, watchedMetric(study)),
     lacksVersions: allPoints.some((point) => point.metrics && !point.sites),
   };
 }
 
-/** Return a site's curve as several series, so that no line crosses a version without a result. */
+/** Return a site's curve as several series, so that no line crosses a version that only other sites evaluated. */
 function segments(points, site, metric) {
   const runs = [[]];
-  for (const point of points) {
+  for (const point of points.filter((each) => each.sites)) {
     const value = metricValue(resultOf(point, site)?.metrics, metric);
     if (value === null) {
       runs.push([]);
@@ -161,7 +162,7 @@ function plotWithValues(study, results, metric, highlighted) {
     now: point.version,
     text: `${caption}: ${spokenValues.join(", ")}, ${POOLED_LABEL} ${formatValue(point, metric)}`,
   };
-  const attributes = { ...pointing(x, (round) => selectRound(points, round)), ...slider(range, setCursor) };
+  const attributes = { ...pointing(x, (round) => selectRound(results.evaluated, round)), ...slider(range, setCursor) };
 
   const drawing = h(
     "div",
@@ -171,14 +172,6 @@ function plotWithValues(study, results, metric, highlighted) {
   );
   if (hasColors(sites)) return h("div", {}, drawing, valueLegend(sites, point, metric, caption));
   return h("div", { class: "many-sites" }, drawing, siteTable(sites, point, metric, caption, highlighted));
-}
-
-function retentionNote(study) {
-  const text = "The cluster keeps results by site only for the best and the recent versions.";
-  if (study.state === "finished") return note(text);
-
-  const exportCommand = command(`p2pfl-node study metrics ${study.name} --sites --follow --tensorboard runs`);
-  return note(text, " To record the coming rounds: ", exportCommand);
 }
 
 /** Return the card, or null unless the sites have shared metrics. `points` is null until the curves are loaded. */
@@ -200,6 +193,6 @@ export function siteCurveCard(study, points) {
     { id: "site-curves", title: "Learning curves by site", subtitle },
     results.metrics.length > 1 && metricChoice(results.metrics, metric),
     plotWithValues(study, results, metric, highlighted),
-    results.lacksVersions && retentionNote(study),
+    results.lacksVersions && note(MISSING_VERSIONS),
   );
 }

@@ -12,6 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName, Version, compute_digest
 from appliance.node.api.operator_server import operator_api
 from appliance.node.api.results import require_result
+from appliance.node.api.site_curves import RecordedRound
 from appliance.node.status.diagnostics import diagnose
 from appliance.node.status.finished_studies import FinishedStudies, FinishedView
 from appliance.protocol.operator_requests import AddMember, RemoveMember, Request, RollBack
@@ -94,6 +95,7 @@ class FakeNode:
         self.state = STATUS
         self._finished = FinishedStudies(names=(), views={})
         self.entries = [entry(0, 0.9), entry(1)]
+        self.recorded: list[RecordedRound] = []
         self.details: list[StudyDetails] = []
         self.results: dict[StudyName, ResultView] = {}
         self.summaries: dict[StudyName, ResultSummary] = {}
@@ -133,6 +135,9 @@ class FakeNode:
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         self._require_study(study)
         return [msgspec.structs.replace(each, here=each.digest in self.bytes) for each in self.entries[-newest:]]
+
+    async def site_curves(self, study: StudyName | None = None) -> list[RecordedRound]:
+        return self.recorded
 
     def studies(self) -> list[StudyDetails]:
         return self.details

@@ -4,7 +4,9 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
+from appliance.node.api.curve_values import SitePoint
 from appliance.node.api.curves import VERSIONS_WITH_ABSENCES
+from appliance.node.api.site_curves import RecordedRound
 from appliance.protocol.model_metadata import ClassResults, Metrics
 from appliance.sdk.views.models import SiteResultView
 from tests.unit.node.api.entries import LOANS, details, entry
@@ -52,6 +54,15 @@ async def test_curves_hold_the_metrics_that_sites_have_shared(tmp_path):
     first, second = await _get(node, tmp_path, "/v1/curves?study=digits")
     assert "sites" not in first
     assert second["sites"] == {"east": {"metrics": {"loss": 0.333333}, "margins": {"loss": 0.1}}}
+
+
+async def test_curves_add_recorded_results_only_to_the_model_that_they_evaluate(tmp_path):
+    node = FakeNode()
+    node.entries = [entry(version) for version in range(3)]
+    sites = {"east": SitePoint({"loss": 0.5})}
+    node.recorded = [RecordedRound(0, "sha256:" + "f" * 64, sites), RecordedRound(1, node.entries[1].digest, sites)]
+    points = await _get(node, tmp_path, "/v1/curves?study=digits")
+    assert [point.get("sites") for point in points] == [None, {"east": {"metrics": {"loss": 0.5}}}, None]
 
 
 @pytest.mark.parametrize(("query", "names"), [("", ["loans", "b"]), ("?study=b", ["b"]), ("?study=c", [])])
