@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.counts import IGNORE_INDEX
+from appliance.aggregation.counts import IGNORE_INDEX, MAX_EVALUATED_SAMPLES
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_CLASSES
 from appliance.site.scores import Scores
@@ -35,6 +35,10 @@ def find_arrays(returned: Mapping[str, Any], samples: int) -> dict[str, Array]:
             raise OperatorError(
                 f"{name} has {len(array)} rows, and val_samples is {samples}: return one row for each validation "
                 "sample. Join all batches, and with several processes, gather the rows on rank 0"
+            )
+        if samples > MAX_EVALUATED_SAMPLES:
+            raise OperatorError(
+                f"{name} has {samples:,} rows, and the limit is {MAX_EVALUATED_SAMPLES:,}; use a subset"
             )
         arrays[name] = array
     return arrays

@@ -8,7 +8,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from appliance.aggregation.count_rounding import subset_indices
-from appliance.aggregation.counts import IGNORE_INDEX, MAX_EVALUATED_SAMPLES, Counts
+from appliance.aggregation.counts import IGNORE_INDEX, Counts
 from appliance.aggregation.shared_persons import SharedPersons, count_class_persons
 from appliance.protocol.model_metadata import ClassCount
 from appliance.protocol.settings import Privacy
@@ -82,7 +82,7 @@ class Scores:
         # A loader may shuffle. If the shared samples' classes varied with it, many rounds would reveal the row count.
         order = np.lexsort([self.persons, *self._labels.T])
         is_labelled = (self._labels[order] != IGNORE_INDEX).any(axis=1)
-        labelled: NDArray[np.int64] = order[is_labelled][:MAX_EVALUATED_SAMPLES]
+        labelled: NDArray[np.int64] = order[is_labelled]
         return labelled
 
     def _count(self, rows: NDArray[np.int64]) -> Counts:

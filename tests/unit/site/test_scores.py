@@ -122,3 +122,9 @@ def test_class_of_few_persons_withholds_the_scripts_own_auroc():
 
     assert scores.report(SHARED).persons.has_small_class
     assert convert(scores, {"auroc": 0.7, "dice": 0.5})[0].metrics().own == {"dice": 0.5}
+
+
+def test_scores_beyond_the_limit_are_refused_instead_of_losing_their_last_class(monkeypatch):
+    monkeypatch.setattr("appliance.site.score_arrays.MAX_EVALUATED_SAMPLES", SAMPLES - 1)
+    with pytest.raises(OperatorError, match="limit"):
+        read(logits=LOGITS, targets=CLASSES)
