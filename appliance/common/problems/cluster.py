@@ -44,7 +44,7 @@ FEW_RELAYS = Problem(
 
 # --- missing sites ----------------------------------------------------------------------------------------------------
 
-_STUDY_FILES_HINT = "p2pfl-node study files shows the sizes of its workspaces and caches, and removes them."
+_STUDY_FILES_HINT = "See p2pfl-node study files."
 _MISSING = "{node} is missing: {reason}."
 SITE_DOWN = Problem(
     kind="site-down",
