@@ -44,7 +44,6 @@ FEW_RELAYS = Problem(
 
 # --- missing sites ----------------------------------------------------------------------------------------------------
 
-_STUDY_FILES_HINT = "See p2pfl-node study files."
 _MISSING = "{node} is missing: {reason}."
 SITE_DOWN = Problem(
     kind="site-down",
@@ -93,7 +92,7 @@ ABSENCES: dict[SiteAbsence | None, Problem] = {
     "disk": Problem(
         kind="site-disk",
         message=_MISSING,
-        remedy=f"Free up disk space on {{node}}. It resumes automatically. {_STUDY_FILES_HINT}",
+        remedy="Free up space on {node} (see p2pfl-node study files). It then resumes.",
         command="df -h",
         service_command="df -h /var/lib/p2pfl-node",
     ),
@@ -152,7 +151,7 @@ BUDGET_BLOCKS_STUDY = ABSENCES["privacy"]._replace(
 LOW_DISK = ABSENCES["disk"]._replace(
     kind="low-disk",
     message="The disk of {node} has only {megabytes} MB left.",
-    remedy=f"Free up disk space on {{node}} before it runs out. {_STUDY_FILES_HINT}",
+    remedy="Free up space on {node} (see p2pfl-node study files) before it runs out.",
 )
 OTHER_CLUSTER_NAME = Problem(
     kind="cluster-name",
