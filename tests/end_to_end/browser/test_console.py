@@ -69,7 +69,7 @@ EXPECTED_TEXTS = {
         "On node4: journalctl -u p2pfl-trainer",
         "0 nodes down 1 site missing 0 other problems",
     ],
-    "disk-full": ["node4 is missing: its disk is full. For 12 min. Free up space on node4."],
+    "disk-full": ["node4 is missing: its disk is full. For 12 min. Free up space on node4"],
     "certificate": [
         "1 problem needs attention. node2 is the leader.",
         "The certificate of node0 expires in 12 days.",
