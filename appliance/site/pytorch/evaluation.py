@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from appliance.common.errors import OperatorError
-from appliance.protocol.metrics import METRIC_ALIASES
+from appliance.protocol.metrics import METRIC_ALIASES, REPORTED_PROPORTIONS
 from appliance.protocol.settings import Privacy
 from appliance.protocol.versioning import SCORES_VERSION
 from appliance.site.payloads import to_count, to_number
@@ -49,10 +49,34 @@ class Evaluation:
             return metrics
 
         for name, value in (("loss", scored.loss), ("accuracy", scored.accuracy), ("auroc", scored.auroc)):
-            has_own = any(re.fullmatch(METRIC_ALIASES[name], own.replace("_", " "), re.IGNORECASE) for own in self.own)
-            if value is not None and not has_own:
+            if value is not None and not self._find_own(name):
                 metrics[name] = value
         return metrics
+
+    def as_in_study(self, work: Work) -> "Evaluation":
+        """Return the metrics by the study's names. A classifier's study puts "script" before the script's versions."""
+        scored = self.scores and self.scores.counts().metrics()
+        if not scored or not work.classes:
+            return self
+
+        metrics = dict(self.own)
+        if not self._find_own("loss"):
+            metrics["loss"] = scored.loss
+        for name, attribute in {"accuracy": "accuracy", **REPORTED_PROPORTIONS}.items():
+            own_names = self._find_own(name)
+            if len(own_names) == 1:
+                metrics[f"script {name}"] = metrics.pop(own_names[0])
+            value = getattr(scored, attribute)
+            if value is not None:
+                metrics[name] = value
+        return Evaluation(metrics)
+
+    def _find_own(self, name: str) -> list[str]:
+        """Return the script's names for a built-in metric. The metric's own name excludes its aliases."""
+        spellings = {own: own.replace("_", " ").strip().lower() for own in self.own}
+        exact = [own for own, spelling in spellings.items() if spelling == name]
+        pattern = METRIC_ALIASES.get(name, name)
+        return exact or [own for own, spelling in spellings.items() if re.fullmatch(pattern, spelling)]
 
     def __str__(self) -> str:
         parts = []

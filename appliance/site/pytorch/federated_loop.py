@@ -335,9 +335,11 @@ class FederatedLoop:
 
     def _compare_models(self, start: Start, before: Evaluation, note: str) -> None:
         after = self._evaluator.run()
-        if self._personal is None or not after.metrics:
+        if self._personal is None or self._work is None or not after.metrics:
             return
 
+        before = before.as_in_study(self._work)
+        after = after.as_in_study(self._work)
         print_line(f"global model: {before}")
         print_line(f"personalized model: {after}")
         report = PersonalReport(

@@ -4,6 +4,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import safetensors.torch
+from msgspec.structs import replace
 
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.protocol.settings import Rounds, Training
@@ -16,12 +17,13 @@ from tests.unit.site.server import Node
 class OneSiteStudy:
     """``rounds`` lists the rounds that the site is asked to train. A round that is listed twice has the same base."""
 
-    def __init__(self, folder, rounds, *, epochs=1, **sections):
+    def __init__(self, folder, rounds, *, epochs=1, order=None, **sections):
         self.study = Study("s", training=Training(epochs=epochs), rounds=Rounds(last=max(rounds)), **sections)
         self.node = Node(folder)
         self.assignment = None
         self.models = {}
         self._rounds = rounds
+        self._order_fields = order or {}
 
     @property
     def arguments(self):
@@ -60,7 +62,7 @@ class OneSiteStudy:
         """Return the submitted weights; None if the test has paused the work."""
         digest = base and self.node.models.put(base)
         order = WorkOrder(kind, 1, digest, self.study, study_round=round_, site="a", started_at=1.5 if base else 0.0)
-        self.assignment = self.node.assign(order)
+        self.assignment = self.node.assign(replace(order, **self._order_fields))
         result = self.node.wait_for_result(self.assignment)
         assert self.assignment.ending != "stop"
         return result and self.node.updates.weights.require(result.digest, "the update")

@@ -8,6 +8,7 @@ from torch import nn
 
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
+from appliance.protocol.versioning import SCORES_VERSION
 from appliance.site.own_model import OWN_MODEL_VARIABLE
 from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.work_orders import FinalModel
@@ -82,6 +83,20 @@ def test_the_last_epochs_follow_the_study_and_only_the_node_learns_their_metrics
     assert gain.own.loss == pytest.approx(script.loss().item())
     assert gain.own.loss < gain.together.loss
     assert not gain.why
+
+
+@pytest.mark.parametrize("name", ["accuracy", "val_acc"])
+def test_both_models_have_the_accuracy_of_the_scores_as_the_rounds_do(tmp_path, name):
+    targets = torch.arange(40) % 2
+    script = Script()
+    script.evaluate = lambda: {"logits": torch.eye(2)[targets], "targets": targets, name: 0.25, "auroc": 0.5}
+    with OneSiteStudy(tmp_path, [1, 2, 3], order={"protocol": SCORES_VERSION, "classes": 2}).running() as study:
+        script.run(**study.arguments)
+
+    gain = study.node.evaluations.get("s").gain
+    for metrics in (gain.together, gain.own):
+        assert (metrics.accuracy, metrics.auroc) == (1, 1)
+        assert metrics.own == {"script accuracy": 0.25, "script auroc": 0.5}
 
 
 def test_alone_the_argument_changes_nothing():
