@@ -10,8 +10,7 @@ from appliance.jobs.job import Caller, Job
 from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
-from appliance.site.own_model import BASE_KEY, pending_path
-from appliance.trainer.loading.workspace import kept_state_path
+from appliance.site.own_model import BASE_KEY
 
 _NO_MODEL = (
     "this site has no model of its own for this study. The trainer stores one at the end of a study whose script it "
@@ -37,10 +36,12 @@ class ScriptModelJob(Job[bytes], frozen=True):
 
     def run(self, _: Caller, /) -> bytes:
         from appliance.trainer.personalization.store import LocalModelStore  # noqa: PLC0415 - imports PyTorch (slow)
+        from appliance.trainer.programs.own_model import OwnModel  # noqa: PLC0415 - likewise
 
         name = self.study.name
         directory = trainer_dir(self.config)
-        if pending_path(kept_state_path(directory, self.study), name).exists():
+        own = OwnModel(directory, self.study)
+        if own.is_pending:
             raise OperatorError(
                 f"this site's personal epochs of {name} are not done; see p2pfl-node study wait {name}, or remove "
                 "--own to export the global model"
@@ -49,6 +50,8 @@ class ScriptModelJob(Job[bytes], frozen=True):
         store = LocalModelStore(directory)
         record = store.get(name)
         if record is None or record.study.digest != self.study.digest:
+            if cause := own.find_interruption():
+                raise OperatorError(f"this site's script {cause}. Remove --own to export the global model")
             raise OperatorError(_NO_MODEL)
         content = store.get_model(record)
         if content is None:

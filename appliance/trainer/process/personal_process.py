@@ -8,20 +8,22 @@ from typing import NoReturn
 
 import msgspec
 
-from appliance.common.errors import ApplianceError
+from appliance.common.errors import ApplianceError, OperatorError
 from appliance.common.ids import Digest, Monotonic
 from appliance.site.client import Site
 from appliance.trainer.process.dry_run_process import REQUEST_TIMEOUT_S
 from appliance.trainer.process.supervisor import clean_up_child, fork_child
 from appliance.trainer.process.task_process import ProcessSetup, init_process
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
-from appliance.trainer.programs.own_model import OwnModel, find_pending
+from appliance.trainer.programs.own_model import NO_MODEL_REMEDY, STATE_LOST, OwnModel, find_interrupted, find_pending
 from appliance.trainer.programs.runner import ProgramRunner
 from appliance.trainer.programs.script_end import WAITS_FOR_HOURS, is_outside_hours, report_script
-from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state
+from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
 MAX_FAILURES = 3
 """After this many failed starts for one study, only a new trainer tries again."""
+DELETION_GRACE_S = 600.0
+"""After a restore, the node's list of studies lags, so only a study that is missing for this long was deleted."""
 
 log = logging.getLogger(__name__)
 
@@ -33,15 +35,18 @@ class PersonalProcess:
         self._setup = setup
         self._approvals = TrainerApprovals(setup.approvals, setup.directory, setup.read_datasets)
         self._failures = Counter[Digest]()
+        self._reported: set[Digest] = set()
+        self._missing_since: dict[Digest, Monotonic] = {}
         self._child: tuple[int, Digest] | None = None
 
-    def poll(self, _: Monotonic, /, *, stopping: bool) -> bool:
+    def poll(self, now: Monotonic, /, *, stopping: bool) -> bool:
         """Start or end the child as needed; return whether it is running."""
         if self._child is not None:
             self._poll_child(*self._child, stopping=stopping)
-        elif not stopping:
+        if not stopping:
             try:
                 self._start_if_due()
+                self._report_interruptions(now)
             except (ApplianceError, OSError, msgspec.MsgspecError) as error:
                 log.warning("can't continue a script's personal epochs: %s", error)
         return self._child is not None
@@ -58,19 +63,48 @@ class PersonalProcess:
 
     def _start_if_due(self) -> None:
         for own in find_pending(self._setup.directory):
-            if self._is_due(own):
+            own.mark_unfinished()
+            self._reported.discard(own.study.digest)
+            if self._child is None and self._is_due(own):
                 pid = fork_child()
                 if not pid:
                     self._serve(own)
                 self._child = pid, own.study.digest
-                return
+
+    def _report_interruptions(self, now: Monotonic) -> None:
+        for own in find_interrupted(self._setup.directory):
+            if own.study.digest not in self._reported and not own.is_script_running():
+                with Site(self._setup.socket, REQUEST_TIMEOUT_S) as site:
+                    self._report_interruption(site, own, now)
+
+    def _report_interruption(self, site: Site, own: OwnModel, now: Monotonic) -> None:
+        study = own.study
+        state = fetch_study_state(site, self._approvals, study)
+        if state is LocalStudyState.ABSENT:
+            if now > self._missing_since.setdefault(study.digest, now) + DELETION_GRACE_S:
+                own.unmark_unfinished()
+            return
+        self._missing_since.pop(study.digest, None)
+
+        if state is LocalStudyState.REFUSED and own.find_interruption() == STATE_LOST:  # a refusal removes it too
+            own.end_without_approval()
+        if not _has_finished(site, own):
+            return
+
+        if cause := own.find_interruption():
+            log.warning("study %s: its program %s", study.name, cause)
+            report_script(site, study, "failed", f"{cause}. {NO_MODEL_REMEDY}.")
+        self._reported.add(study.digest)
 
     def _is_due(self, own: OwnModel) -> bool:
         if self._failures[own.study.digest] >= MAX_FAILURES or own.is_script_running():
             return False
 
         with Site(self._setup.socket, REQUEST_TIMEOUT_S) as site:
-            if fetch_study_state(site, self._approvals, own.study) is not LocalStudyState.FINISHED:
+            state = fetch_study_state(site, self._approvals, own.study)
+            if state is LocalStudyState.REFUSED and _has_finished(site, own):  # until then, it can be approved again
+                own.end_without_approval()
+            if state is not LocalStudyState.FINISHED:
                 return False
             if is_outside_hours(site):
                 report_script(site, own.study, "running", WAITS_FOR_HOURS)
@@ -98,3 +132,13 @@ class PersonalProcess:
         finally:
             logging.shutdown()
             os._exit(int(has_failed))
+
+
+def _has_finished(site: Site, own: OwnModel) -> bool:
+    """Return False also if the node can't tell."""
+    try:
+        info = info_decoder.decode(site.ask("GET", "/v1/site"))
+    except OperatorError:
+        return False
+    states = info.studies or {}
+    return states.get(own.study.name) == "finished"

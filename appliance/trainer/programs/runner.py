@@ -216,8 +216,14 @@ class ProgramRunner:
         with own.locked(lock), contextlib.closing(program):
             log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
             echo = LineEcho(self.output_label) if self.output_label else RawEcho()
+            was_interrupted = bool(own.find_interruption())
             program.start_training(workspace, self.socket, echo)
-            yield
+            try:
+                yield
+            finally:
+                has_left_no_state = not own.is_pending and not was_interrupted
+                if has_left_no_state:  # the rounds may have left no personal epoch
+                    own.unmark_unfinished()
 
     def _report_end(self, site: Site, own: OwnModel, problem: str, *, gives_up: bool = False) -> None:
         study = own.study
