@@ -180,6 +180,10 @@ def _print_site_findings(
         if site in runs[0].inverted:
             finding = describe_inverted_auroc(runs[0].inverted[site])
             click.echo(format_warning(f"{name}: {finding}; {LABEL_ADVICE}"), err=True)
+    withholding = [name for site, name in site_names.items() if site in runs[0].withholding]
+    if withholding and has_metrics:
+        names = ", ".join(withholding)
+        _print_note(f"These figures include {names}, which a cluster would leave out for too few samples or persons.")
     if runs[0].may_overlap and has_metrics:
         click.echo(format_warning(OVERLAP_WARNING), err=True)
 

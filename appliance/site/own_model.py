@@ -10,6 +10,8 @@ from appliance.protocol.model_metadata import SampleCount
 
 OWN_MODEL_VARIABLE = "P2PFL_OWN_MODEL"
 """The file in which a script leaves the site's own model, for its trainer to store."""
+SIMULATION_VARIABLE = "P2PFL_SIMULATION"
+"""Set by ``simulate``, which shows a script's notices and compares its models itself."""
 BASE_KEY = "personalized_from"
 """Metadata of that file: the digest of the global model from which it descends."""
 PENDING_MAGIC = b"p2pfl-node personal epochs 1\n"

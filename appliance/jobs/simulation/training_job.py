@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.jobs.job import Caller, Code, Inputs, Job
 from appliance.jobs.simulation.kept_results import KeptResults, archive_workspaces, collect_results, directory_names
@@ -26,6 +27,7 @@ from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import Aggregation, Machine, StrategyName
 from appliance.protocol.study import Study
+from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.study_setup.start_rules import ClusterFacts
@@ -48,6 +50,7 @@ class SimulationResult(Struct, frozen=True):
             do not apply.
         sites, last_round: each site's results with the last strategy, and the round that produced that global model.
         has_ended_scripts: whether the code after the script's loop has run.
+        shared_epochs: the epochs before a script's personal ones; None if it has none.
         kept: None unless the job has an ``archive``.
     """
 
@@ -59,6 +62,7 @@ class SimulationResult(Struct, frozen=True):
     sites: list[SiteResult]
     last_round: int
     has_ended_scripts: bool
+    shared_epochs: int | None
     kept: KeptResults | None
 
 
@@ -167,6 +171,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             sites=[simulation.site_results.get(name, SiteResult()) for name in simulation.names],
             last_round=simulation.trained_rounds[-1],
             has_ended_scripts=simulation.has_ended_scripts,
+            shared_epochs=self._count_shared_epochs(simulation),
             kept=self._keep_results(simulation, caller),
         )
 
@@ -178,6 +183,12 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         with caller.writing(self.archive) as path:
             archive_workspaces(workspaces, self.bundle, path)
         return collect_results(simulation)
+
+    def _count_shared_epochs(self, simulation: Simulation) -> int | None:
+        if not isinstance(task_type(self.study.task), Script):
+            return None
+        script = ScriptMetadata.decode(read_metadata(simulation.initial_model))
+        return script.shared_epochs if script.personal_epochs else None
 
     def _script_end(self, strategy: StrategyName) -> ScriptEnd:
         is_last = strategy == list(self.aggregations)[-1]

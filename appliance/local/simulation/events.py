@@ -19,6 +19,7 @@ class Events:
         unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
         removed_samples: by site, the number of validation samples left out because they trained the initial model.
         row_notes: with ``rounds.rows``, which rows each site has evaluated.
+        withholding: the sites that have kept all of their latest metrics out of the shared ones.
         notices: the notices of each site's program.
         metric_names: the metrics that programs have reported by name. A loss that is not among them is a substitute.
         may_overlap: whether some site can't tell which of its validation samples trained the initial model.
@@ -33,6 +34,7 @@ class Events:
     unaccounted: dict[NodeName, float] = field(default_factory=dict)
     removed_samples: dict[NodeName, int] = field(default_factory=dict)
     row_notes: dict[NodeName, list[str]] = field(default_factory=dict)
+    withholding: set[NodeName] = field(default_factory=set)
     notices: dict[NodeName, list[str]] = field(default_factory=dict)
     metric_names: list[str] = field(default_factory=list)
     may_overlap: bool = False

@@ -1,6 +1,9 @@
 """Runs the rounds of one simulated study: gives out the work orders, aggregates the results, and commits them."""
 
+import logging
 from collections.abc import Iterable, Mapping
+
+from msgspec.structs import replace
 
 from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
@@ -9,6 +12,8 @@ from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts, shared_result
 from appliance.federation.secagg.decoding import InvalidSumError
@@ -29,6 +34,8 @@ from appliance.task_types.tabular_options import parse_options
 from appliance.task_types.value_counts import count_total_values, share_findings, subtract_own
 
 _Results = Iterable[tuple[NodeName, LocalResult]]
+
+logger = logging.getLogger(__name__)
 
 
 class SimulatedLeader:
@@ -71,6 +78,7 @@ class SimulatedLeader:
                 if plan.kind != STATISTICS_ROUND:
                     evaluated[name] = local_counts(order, submission.result)
                     total += evaluated[name]
+                    self._record_withholding(name, order, submission, evaluated[name])
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
@@ -178,11 +186,22 @@ class SimulatedLeader:
             self.events.removed_samples[site] = submission.removed_samples
         if submission.value_counts and order.study.trains_at(site):
             self._value_counts[site] = submission.value_counts, update_weight(order.study, submission.result.samples)
+        for text in submission.notices.values():
+            is_known = any(text in texts for texts in self.events.notices.values())
+            if not is_known:  # the summary may be hours away
+                logger.warning("%s", wrap(escape_unprintable(f"{self._group.labels[site]}: {text}."), width=80))
         if submission.notices:
             self.events.notices[site] = list(submission.notices.values())
         self.events.metric_names += [name for name in submission.metric_names if name not in self.events.metric_names]
         if submission.may_overlap:
             self.events.may_overlap = True
+
+    def _record_withholding(self, site: NodeName, order: WorkOrder, submission: Submission, local: Counts) -> None:
+        shared = local_counts(order, replace(submission.result, kept=b""))
+        if local.cases and not shared.cases:
+            self.events.withholding.add(site)
+        else:
+            self.events.withholding.discard(site)
 
     def _record_round(self, round_: int, rollback_reason: str) -> None:
         state = self.log.state

@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
@@ -26,6 +28,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
+from appliance.site.own_model import SIMULATION_VARIABLE
 from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.programs.bootstrap import start_up_marker
@@ -150,6 +153,8 @@ class ProgramSite:
         except OperatorError:
             if self._program is not None:
                 self._program.wait(FAILURE_EXIT_TIMEOUT_S)
+            for text in assignment.notices.values():  # the simulation ends without its summary
+                logger.warning("%s", wrap(escape_unprintable(f"{self._label or self._name}: {text}."), width=80))
             raise
         if result is None:
             raise OperatorError("the program was stopped")
@@ -246,6 +251,7 @@ class ProgramSite:
 
     def _start_program(self) -> Program:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
+        self._program.variables[SIMULATION_VARIABLE] = "1"
         echo = None if self._uses_terminal else LineEcho(self._label)
         self._program.start_training(self.workspace, self._folder / SOCKET, echo)
         return self._program

@@ -17,7 +17,7 @@ from appliance.site.payloads import to_count
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
 from appliance.site.pytorch.membership import Membership, Round
-from appliance.site.pytorch.notices import Notices, format_names, print_line
+from appliance.site.pytorch.notices import Notices, format_names, is_simulated, print_line
 from appliance.site.pytorch.optimizer_state import PendingGradients, find_outside_parameters
 from appliance.site.pytorch.personal_epochs import PersonalSite, Start, leave_own_model
 from appliance.site.pytorch.ranks import Ranks
@@ -340,8 +340,9 @@ class FederatedLoop:
 
         before = before.as_in_study(self._work)
         after = after.as_in_study(self._work)
-        print_line(f"global model: {before}")
-        print_line(f"personalized model: {after}")
+        if not is_simulated():
+            print_line(f"global model: {before}")
+            print_line(f"personalized model: {after}")
         report = PersonalReport(
             model=start.model,
             samples=self._evaluator.samples,

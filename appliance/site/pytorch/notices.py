@@ -3,10 +3,12 @@
 import contextlib
 import json
 import logging
+import os
 import sys
 
 from appliance.common.errors import OperatorError
 from appliance.site.client import RoundOverError, Site
+from appliance.site.own_model import SIMULATION_VARIABLE
 from appliance.site.work import Work
 
 _MAX_SHOWN_NAMES = 6
@@ -29,14 +31,19 @@ class Notices:
 
     def send(self, site: Site, work: Work) -> None:
         """Log the new notices, and give all of them to the node, which may have missed earlier ones."""
-        for text in self._unlogged:
-            log.warning("%s", text)
+        if not is_simulated():
+            for text in self._unlogged:
+                log.warning("%s", text)
         self._unlogged.clear()
 
         if self._texts:
             body = json.dumps({"notices": self._texts}).encode()
             with contextlib.suppress(OperatorError, RoundOverError):  # a node of release 0.7 lacks this route
                 site.ask("PUT", f"/v1/work/{work.number}/notices", body)
+
+
+def is_simulated() -> bool:
+    return SIMULATION_VARIABLE in os.environ
 
 
 def format_names(names: list[str]) -> str:

@@ -103,10 +103,11 @@ class EpochSchedule:
 
         if round_.last is not None and round_.last * round_.epochs != shared:
             left, _ = self.personal(round_, round_.last)
+            following = "1 personal epoch follows" if len(left) == 1 else f"{len(left)} personal epochs follow"
             notices.add(
                 "epochs",
                 f"the study trains {round_.last * round_.epochs} epochs (rounds.last times training.epochs), and the "
-                f"script shares {shared} of its {total}. The study decides, and {len(left)} personal epochs follow it; "
+                f"script shares {shared} of its {total}. The study decides, and {following} it; "
                 f"to keep the script's schedule, let the study train {shared}",
             )
 

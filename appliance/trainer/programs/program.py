@@ -54,6 +54,8 @@ class Program:
         require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study
+        self.variables: dict[str, str] = {}
+        """Additions to the program's environment."""
         self.package_versions = packages.versions
         self.dataset = site.data
         self.may_restart = site.machine.restart_hung
@@ -110,6 +112,7 @@ class Program:
         """Start a script or a module in the working directory ``workspace``, by default in the site's interpreter."""
         command = bootstrap.command(python or self._site.python, *arguments)
         environment = program_environment(self.study, self._site, self._code, self.scratch, socket)
+        environment.update(self.variables)
         links = self._site.data.links or {}
         with state_errors("create the dataset's links in", self._code):
             link_beside_code(self._code, links)

@@ -93,6 +93,20 @@ def test_personal_epochs_follow_the_remaining_rounds_and_count_in_training_alone
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_other_rounds_are_not_advised_and_a_small_site_is_named(capfd):
+    Path("train.py").write_text(PERSONAL_SCRIPT.replace("val_samples=100", "val_samples=100 if step > 1 else 2"))
+    result = simulate("train.py", "--data=a", "--data=c", "--rounds=1")
+    printed = " ".join((result.output + capfd.readouterr().err).split())
+
+    assert result.stdout.rstrip().endswith("--rounds 2")
+    assert "figures include a, which" in printed
+    assert "1 personal epoch follows" in printed
+    assert "| the study trains" not in printed
+    assert "global model: " not in printed
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("has_worker", [False, True])
 def test_out_keeps_the_results_and_no_links_also_if_the_code_after_the_loop_fails(monkeypatch, has_worker):
     if has_worker:  # as for root on an installed node
