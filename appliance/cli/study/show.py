@@ -70,6 +70,10 @@ def show(file: Path, name: str) -> None:
         print_site_results({view.site_results_version: view.site_results}, metric, has_updates=not view.only_judges)
         click.echo()
 
+    if view.personal_epochs:
+        click.echo(textwrap.fill(f"Personal epochs: {view.personal_epochs}", width=80))
+        click.echo()
+
     settings = f"# {review.digest}\n{review.settings}"
     indented = textwrap.indent(settings, "  ")
     click.echo(f"An approval applies to exactly these settings:\n\n{indented}", nl=False)

@@ -56,6 +56,10 @@ class EvaluationStore:
         """Return a study's evaluation, or None if it has none or was evicted by more recent studies."""
         return self._latest.get(study)
 
+    def gains(self) -> dict[StudyName, Gain]:
+        with self._lock:
+            return {study: latest.gain for study, latest in self._latest.items() if latest.gain is not None}
+
     def add(self, study: StudyName, model: Digest, metrics: Metrics) -> None:
         """Record the evaluation of a model as the study's latest. ``save`` makes it durable."""
         with self._lock:

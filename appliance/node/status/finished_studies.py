@@ -50,7 +50,8 @@ class ViewInputs(NamedTuple):
         cluster: the facts that concern every study, such as the members.
         problems: each site's reported problems, as mappings by study.
         overlaps: each site's reports on overlapping validation sets.
-        records: this site's records, as mappings by ``start_id``. Their owners replace them, and never change them.
+        records: this site's records, as mappings by ``start_id``, or by the study's digest or name. Their owners
+            replace them, and never change them.
     """
 
     cluster: object
@@ -70,7 +71,7 @@ class ViewInputs(NamedTuple):
             overlaps.update((site, overlap) for overlap in site_overlaps if overlap.study == name)
 
         start = start_id(state.digest, state.started_at)
-        records = [by_start.get(start) for by_start in self.records]
+        records = [by_study.get(key) for by_study in self.records for key in (start, state.digest, name)]
         return self.cluster, problems, overlaps, records
 
 

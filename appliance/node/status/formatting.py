@@ -561,3 +561,12 @@ def format_member_change(change: MemberChangeView) -> str:
     """Return a past membership change with its time."""
     timestamp = time.strftime("%Y-%m-%d %H:%M", time.gmtime(change.at))
     return f"{timestamp} UTC: {change.text}"
+
+
+def describe_personal_epochs(gain: Gain, watched: MetricSpec) -> str:
+    """Compare a script's personalized model with the global model; return "" for any other comparison."""
+    if gain.own is None or gain.alone is not None:
+        return ""
+    metric = select_metric(gain.together, watched)
+    score = f"{metric_display_name(metric.name)} on this site's {gain.together.samples:,} samples"
+    return f"{score}: global {_format_metric(metric, gain.together)}{_describe_gain(gain, metric)}."

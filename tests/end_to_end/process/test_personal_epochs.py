@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shutil
 import signal
 
 import pytest
@@ -138,6 +139,7 @@ def test_kills_of_the_script_the_trainer_and_the_node_leave_the_model_unchanged(
     status = cluster.run("status")
     print(status)
     assert "personalized" in status
+    assert "personalized" in cluster.run("study", "show", "calm")
 
 
 @pytest.mark.release
@@ -168,3 +170,19 @@ def test_refusal_and_deletion_end_them(cluster, command):
     cluster.run("study", command, run.name, *["--yes"] * (command == "delete"))
     until(lambda: has_ended(pid), "the script ends")
     assert not run.starts_of(4)
+
+
+@pytest.mark.release
+def test_state_that_a_restore_has_removed_is_named(cluster):
+    run = Run(cluster, "restored", held=[3])
+    pid = run.wait_in(3)
+    until(lambda: "personal epochs" in run.notes(), "the status names them")
+    cluster._trainer.kill()
+    until(lambda: has_ended(pid), "the script ends")
+    [pending] = cluster.work_dir.rglob("restored.personal")
+    shutil.rmtree(pending.parent)
+    restart_trainer(cluster)
+
+    until(lambda: "a restore has" in run.notes(), "the status names the cause")
+    for words in (["study", "wait", run.name], ["model", "export", "--study", run.name, "--own", "--out", "lost"]):
+        assert "a restore has" in " ".join(cluster.invoke(*words).stdout.split())
