@@ -80,7 +80,14 @@ TREE_STUDIES = {
     "flower": f"Flower {flower.VERSION}, XGBoost bagging",
     "flower-scaled": "the same with `scaled-lr`",
 }
-UNTIMED = ("network_further", "network_sites", "label_skew", "label_skew_tuned")
+SCRIPTS = {"labels": "CNN, label skew", "features": "CNN, feature shift", "text": "Language model"}
+SCRIPT_RUNS = {
+    "pooled": "pooled",
+    "short alone": "each site alone",
+    "short global": "global model",
+    "short personalized": "personalized",
+}
+UNTIMED = ("network_further", "network_sites", "label_skew", "label_skew_tuned", "scripts", "flamby")
 """Blocks of model quality, which does not depend on the machine's speed. The page does not name their machine."""
 
 
@@ -171,6 +178,42 @@ BLOCKS: Mapping[str, str] = {
             for run, label in TREE_STUDIES.items()
         ),
     ),
+    "scripts": _table(
+        ("Validation loss, median of three seeds", *SCRIPTS.values()),
+        (
+            *(
+                (label, *(f"{{scripts[{workload} {run}].median:.3f}}" for workload in SCRIPTS))
+                for run, label in SCRIPT_RUNS.items()
+            ),
+            ("global model, three times the epochs", "", "", "{scripts[text long-global global].median:.3f}"),
+            ("personalized, three times the epochs", "", "", "{scripts[text long personalized].median:.3f}"),
+            ("global model with GroupNorm", "", "{scripts[features group-norm global].median:.3f}", ""),
+            ("global model with local BatchNorm", "", "{scripts[features local-norm global].median:.3f}", ""),
+            ("global model with `fedavgm`", "", "", "{scripts[text fedavgm global].median:.3f}"),
+        ),
+    ),
+    "script_goals": """
+| | Measured | Goal |
+|---|---|---|
+| loss above pooled: label skew, personalized | {scripts[labels short personalized gap]:.3f} | 0.03 |
+| loss above pooled: feature shift, personalized | {scripts[features short personalized gap]:.3f} | 0.03 |
+| loss above pooled: language model, global, three times the epochs | \
+{scripts[text long-global global gap]:.3f} | 0.08 |
+| sites worse than alone, in each workload: global model | {scripts[labels short global worse]:.0f}, \
+{scripts[features short global worse]:.0f} and {scripts[text short global worse]:.0f} of 5 | |
+| the same: personalized | {scripts[labels short personalized worse]:.0f}, \
+{scripts[features short personalized worse]:.0f} and {scripts[text short personalized worse]:.0f} of 5 | 0 |
+| the same: language model, personalized, three times the epochs | \
+{scripts[text long personalized worse]:.0f} of 5 | 0 |
+""",
+    # FLamby's figures are from flamby/results/results_benchmark_fed_heart_disease in its repository, at edacf54d.
+    "flamby": """
+| Test accuracy, mean of five seeds (standard deviation) | p2pfl-node | FLamby |
+|---|---|---|
+| FedAvg | {flamby[mean mean]:.3f} ({flamby[mean sd]:.3f}) | 0.685 (0.028) |
+| FedYogi | {flamby[fedyogi mean]:.3f} ({flamby[fedyogi sd]:.3f}) | 0.731 (0.013) |
+| pooled | | 0.735 (0.003) |
+""",
     "joining": _table(
         ("Log loss (lower is better)", "Local-only", "Global model", "Default prediction", "Worse than global"),
         (

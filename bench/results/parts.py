@@ -161,6 +161,11 @@ def _mean_and_range(output: Any) -> Results:
     return _by_case(summaries)
 
 
+def _mean_and_deviation(output: Any) -> Results:
+    summaries = {case: {"mean": statistics.mean(runs), "sd": statistics.stdev(runs)} for case, runs in output.items()}
+    return _by_case(summaries)
+
+
 def _by_case_and_release(output: Any) -> Results:
     return {f"{case} {key}": values for case, runs in output.items() for key, values in _by_case(runs).items()}
 
@@ -185,6 +190,8 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "label_skew_tuned": Benchmark(
         "python -m bench.label_skew tuned-federated-lda tuned-pooled --rounds 10", _mean_and_range, opt_in=True
     ),
+    "scripts": Benchmark("python -m bench.scripts DATA", dict, opt_in=True),
+    "flamby": Benchmark("python -m bench.scripts.flamby DATA", _mean_and_deviation, opt_in=True),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
     "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
