@@ -45,6 +45,7 @@ nav:
       - Send code with a study: guides/code-bundles.md
       - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
+      - Improve a federated model: guides/model-quality.md
       - Choose a strategy: guides/strategies.md
       - Evaluate and select a model: guides/evaluation.md
       - Report a result: guides/reporting.md

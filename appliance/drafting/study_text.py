@@ -184,6 +184,7 @@ def render_script(name: str, task: str, target: Target) -> str:
         "\n[training]\n",
         pair("epochs", 1, "local epochs in each round"),
         "\n[rounds]\n",
+        comment("If the model is worse than a site's own, see docs/guides/model-quality.md."),
         pair("last", ROUNDS, "the number of rounds"),
         pair("watch", "loss", "the metric that selects the best model"),
         _render_timing(target, has_trees=False),
