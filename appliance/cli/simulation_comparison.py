@@ -22,7 +22,7 @@ _SUBJECTS = {"global": "the global model", "personalized": "the personalized mod
 def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: str) -> None:
     """Print one table for all sites, and the differences that their samples support."""
     present = [(name, each) for site in sites.values() for name, each in models_of(site).items() if each is not None]
-    models = [name for name in ("alone", "global", "personalized") if name in dict(present)]
+    models: list[str] = [name for name in ("alone", "global", "personalized") if name in dict(present)]
     metrics = []
     for metric in (watched, ACCURACY, AUROC):
         is_reported = any(metric.get_value(each) is not None for _, each in present)
@@ -92,6 +92,8 @@ def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec) -> 
         if clauses:
             model, baseline = pair
             yield f"Compared with {_SUBJECTS[baseline]}, {_SUBJECTS[model]} is {'; '.join(clauses)}."
+    if names := [name for name, site in sites.items() if site.has_few_persons]:
+        yield f"No model is called better at {', '.join(names)}, where persons have several samples or are too few."
     yield f"This compares 95 % intervals of the {tested.name}, for independent samples."
 
 

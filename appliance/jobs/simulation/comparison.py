@@ -60,6 +60,8 @@ def _find_interval(site: SiteResult, metrics: Metrics, metric: MetricSpec | None
     value = None if metric is None else metric.get_value(metrics)
     if value is None or not metrics.samples or site.global_model is None:
         return None
+    if site.has_few_persons:  # the intervals assume independent samples
+        return None
     if metric == ACCURACY:
         return proportion_interval(value, metrics.samples)
 

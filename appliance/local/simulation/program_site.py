@@ -84,6 +84,7 @@ class ProgramSite:
         self.workspace = folder / "workspace"
         self.evaluation_failure = ""
         """Why the program has last submitted work without metrics; empty if it never has."""
+        self.has_repeated_persons = False
         self.without_advance_s = 0.0
         """The longest time for which the latest work did not advance. As on a node, the start-up does not count."""
         # The kernel kills a program when the thread that started it ends.
@@ -162,6 +163,7 @@ class ProgramSite:
             self.evaluation_failure = assignment.problem
             logger.warning("%s: %s", self._name, assignment.problem)
 
+        self.has_repeated_persons |= assignment.persons.max_rows > 1
         weights = self._updates.weights.require(result.digest, "the program's result")
         self._updates.discard_weights(result.digest)
         self._notices = merge_notices(self._notices, assignment.notices)

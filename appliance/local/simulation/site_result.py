@@ -12,10 +12,12 @@ class SiteResult(Struct, frozen=True, kw_only=True):
         global_model: the last global model that the site has evaluated.
         alone: the model that the site has trained by itself.
         personalized: the model after the script's personal epochs.
-        failure: why the script has not ended well after the last round; empty if it has, or if it was not let run.
+        failure: why the script has failed after the last round, or when it trained alone; otherwise empty.
+        has_few_persons: whether the samples may overstate the evidence, because persons repeat or are too few to share.
     """
 
     global_model: Metrics | None = None
     alone: Metrics | None = None
     personalized: Metrics | None = None
     failure: str = ""
+    has_few_persons: bool = False

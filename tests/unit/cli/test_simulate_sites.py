@@ -197,3 +197,32 @@ def test_the_table_keeps_its_numbers_whole_in_80_columns_with_long_names(capsys)
     assert max(map(len, printed.splitlines())) <= 80, printed
     assert printed.count("1234.5678") == 3
     assert "accuracy   " in printed
+
+
+PERSONS_SCRIPT = """\
+import os, pathlib, torch
+from p2pfl_node import federate
+
+data = pathlib.Path(os.environ["P2PFL_DATA"])
+assert not (data.name == "b" and (data / "done").exists()), "diverged"
+model = torch.nn.Linear(1, 1)
+targets = torch.arange(400) % 2
+persons = torch.arange(400) % (40 if data.name == "a" else 400)
+sign = -1 if (data / "done").exists() else 1
+evaluate = lambda: {"logits": sign * torch.eye(2)[targets], "targets": targets, "persons": persons}
+for _ in federate(model, evaluate, train_samples=2000, val_samples=400, epochs=1):
+    model.bias.data += 0.01
+(data / "done").touch()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_repeated_persons_get_no_verdict_and_a_failure_alone_keeps_the_other_results():
+    Path("train.py").write_text(PERSONS_SCRIPT)
+    result = simulate("train.py", *SITES[:3], "--rounds=1", "--alone", "--watch=accuracy", "--out=out", status=1)
+    sites = json.loads(Path("out/results.json").read_text())["sites"]
+
+    assert "b: training alone" in result.stderr.partition("Error:")[2]
+    assert [site["gains"].get("global_vs_alone") for site in sites] == ["unclear", None, "better"]
+    assert Path("out/model.safetensors").exists()
