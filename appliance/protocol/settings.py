@@ -609,6 +609,8 @@ class Privacy(Section, frozen=True):
         site_calibration: with ``site_metrics``, ``shared`` adds each site's calibration and the standard error of its
             AUROC, if the task has two classes.
         min_validation_samples: lowers the number of validation samples that a site needs to share its metrics.
+        mechanism: ``dp-sgd`` if a bundled script trains with ``train_private``, and the site's ledger counts its
+            ``epsilon``. Without it, a program's epsilon is only what the program reports.
     """
 
     exchange: ExchangeName = "sealed"
@@ -621,6 +623,7 @@ class Privacy(Section, frozen=True):
     sites: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     site_calibration: Literal["shared"] | UnsetType = UNSET
     min_validation_samples: Annotated[int, Meta(ge=1, le=MIN_VALIDATION_SAMPLES - 1)] | UnsetType = UNSET
+    mechanism: Literal["dp-sgd"] | UnsetType = UNSET
 
     @property
     def lowers_validation_minimum(self) -> bool:

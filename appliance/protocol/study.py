@@ -87,6 +87,11 @@ class Study(Section, frozen=True, dict=True):
         return self.task.has_trees and self.privacy.epsilon is not None
 
     @property
+    def is_private_script(self) -> bool:
+        """Whether a script trains with this package's DP-SGD, is charged to the ledger, and shares no metrics."""
+        return self.privacy.mechanism == "dp-sgd"
+
+    @property
     def tree_settings(self) -> TreeSettings:
         """The table ``task.options.trees``. Raises ``msgspec.ValidationError`` only if the study can't be started."""
         return msgspec.convert(self.task.options.get("trees", {}), TreeSettings)

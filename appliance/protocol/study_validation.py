@@ -94,6 +94,8 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
         yield from _secagg_errors(study, members, protocol)
     elif privacy.shares_site_metrics:
         yield 'privacy.site_metrics: needs privacy.exchange = "sum", because sealed updates are anonymous'
+    if study.is_private_script:
+        yield from _private_script_errors(study)
     if privacy.epsilon is not None:
         yield from _privacy_budget_errors(rounds)
     if privacy.lowers_validation_minimum and not study.can_lower_validation_minimum:
@@ -454,6 +456,25 @@ def _privacy_budget_errors(rounds: Rounds) -> Iterator[str]:
         yield "rounds.last: is missing; with privacy.epsilon the noise follows from the number of rounds"
     if rounds.watch not in ("accuracy", "loss"):
         yield "rounds.watch: with privacy.epsilon the sites tell only accuracy and loss; choose one of them"
+
+
+def _private_script_errors(study: Study) -> Iterator[str]:
+    if study.task.name != SCRIPT_TASK or not study.task.bundle:
+        yield "privacy.mechanism: is only for a script that the study carries; remove this key"
+    if study.privacy.epsilon is None:
+        yield "privacy.epsilon: is missing; privacy.mechanism needs a budget"
+    if study.training.steps:
+        yield "training.steps: is not available with privacy.mechanism, which trains whole epochs; remove this key"
+
+    no_metrics = "is not available with privacy.mechanism, where the sites share no metrics; remove this key"
+    if study.is_evaluation_only:
+        yield "rounds.last: must be at least 1 with privacy.mechanism, where the sites share no metrics"
+    if study.rounds.patience is not None:
+        yield f"rounds.patience: {no_metrics}"
+    if study.rounds.watch not in ("accuracy", "loss"):
+        yield f"rounds.watch: {no_metrics}"
+    if study.validation_sites:
+        yield f"rounds.validation_only: {no_metrics}"
 
 
 def _is_portable(value: object, depth: int) -> bool:

@@ -176,6 +176,7 @@ STUDY_KEYS: KeyRules = {
     "privacy.lying": (_OBSOLETE_LYING,),
     "privacy.epsilon": ALWAYS_APPLIES,
     "privacy.delta": (_NEEDS_EPSILON, _LARGE_DELTA, _TINY_DELTA),
+    "privacy.mechanism": ALWAYS_APPLIES,
     "privacy.site_metrics": ALWAYS_APPLIES,
     "privacy.site_calibration": (_NEEDS_SITE_METRICS, _NEEDS_EXACT_METRICS, _NEEDS_TWO_CLASSES),
     "privacy.sites": ALWAYS_APPLIES,
