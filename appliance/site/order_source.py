@@ -28,6 +28,10 @@ _ANALYSIS_REASON = (
 _BUNDLE_REASON = (
     "the study carries its own code, and this site runs another training program; stop that, and run p2pfl-node trainer"
 )
+_PRIVATE_REASON = (
+    "the study has privacy.mechanism, so its script must call train_private in a loop over federate; Site.work and "
+    "federate_trainer add no noise"
+)
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +42,9 @@ class OrderSource:
     A program that the trainer starts from a study's bundle gets only the work of that study.
     """
 
-    def __init__(self, node: Connection, study: str | None, *, until_finished: bool) -> None:
+    def __init__(
+        self, node: Connection, study: str | None, *, until_finished: bool, trains_privately: bool = False
+    ) -> None:
         bundle_study, _, bundle_study_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
         self._bundle_study_digest = bundle_study_digest
         self.node = node
@@ -46,6 +52,7 @@ class OrderSource:
             node.is_trainer = True
         self.study = bundle_study or study
         self._until_finished = until_finished or bool(bundle_study)
+        self._trains_privately = trains_privately
         self._has_seen_study = False
         self._absent_since: float | None = None
 
@@ -83,12 +90,14 @@ class OrderSource:
         return None
 
     def reject_if_unsupported(self, node: Connection, order: Mapping[str, Any]) -> bool:
-        """Report the work as failed if it needs the built-in trainer. Return whether the work was rejected."""
+        """Report the work as failed if it needs another kind of program. Return whether the work was rejected."""
         task = order["study"].get("task", {})
         if task.get("kind") == "analysis":
             reason = _ANALYSIS_REASON
         elif not self.study and "bundle" in task:
             reason = _BUNDLE_REASON
+        elif "mechanism" in order["study"].get("privacy", {}) and not self._trains_privately:
+            reason = _PRIVATE_REASON
         else:
             return False
 

@@ -39,7 +39,9 @@ def origins_at(site: NodeName, training_sites: Mapping[str, Collection[NodeName]
 
 
 def is_charged_to_ledger(study: Study) -> bool:
-    """Return whether the trainer accounts for a study's privacy loss. A script does that itself."""
+    """Return whether the trainer accounts for a study's privacy loss. Other programs do that themselves."""
+    if study.is_private_script:
+        return True
     return study.privacy.epsilon is not None and not task_type(study.task).runs_program
 
 
