@@ -122,6 +122,7 @@ def describe_results(
         "tested_metric": None if tested is None else tested.name,
         "curves": curves,
         "sites": rows,
+        "epsilon": result.epsilon or None,
     }
 
 

@@ -44,6 +44,7 @@ def validate_script_flags() -> None:
 def validate_study_flags(arguments: Sequence[str] | None) -> None:
     _reject_flags(_BUNDLE_PARAMETERS, "needs a script, because a study file has its files already")
     _reject_flags(["watch", "better"], "needs a script, because a study file has this key under [rounds]")
+    _reject_flags(["epsilon", "batch_size"], "needs a script, because a study file has this key itself")
     if arguments:
         raise OperatorError("the arguments after -- need a script; a study file has them in task.options.arguments")
 
@@ -77,6 +78,8 @@ def validate_task_flags(study: Study, strategies: Sequence[StrategyName]) -> Non
         _reject_flags(["python", "node_config"], "needs a study with a bundled script or Flower app")
     if not isinstance(task, Script):
         _reject_flags(["alone", "out", "as_json"], f"needs a script or its study, and the task is {study.task.name}")
+    if study.is_private_script:
+        _reject_flags(["alone"], "is for a study without an epsilon, because a site by itself needs no noise")
     if study.is_evaluation_only:
         _reject_flags(["alone"], "has no effect on a study that only evaluates")
     if not study.kind.has_model:

@@ -21,6 +21,7 @@ from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation.events import Events
 from appliance.node.status.data_warnings import LABEL_ADVICE, describe_inverted_auroc
 from appliance.node.status.formatting import select_metric
+from appliance.protocol.guarantee import format_epsilon
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.protocol.metrics import (
     ACCURACY,
@@ -61,7 +62,10 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
     sites = len(result.names)
     noun = "site" if sites == 1 else "sites"
     rows = "the evaluated rows" if study.rounds.uses_unseen_rows else "all validation samples"
-    if is_without_metrics:
+    if study.is_private_script:
+        spent = f"epsilon {format_epsilon(result.epsilon)} of {study.privacy.epsilon:g}"
+        _print_note(f"{study.name} on {sites} {noun}: finished round {max(first_curve)}, and spent {spent}")
+    elif is_without_metrics:
         _print_note(f"{study.name} on {sites} {noun}: finished round {max(first_curve)}; the script reports no metrics")
     elif task_type(study.task).runs_program and len(result.curves) == 1:
         click.echo(f"{study.name} on {sites} {noun}: the program's metrics, averaged over {rows}")
@@ -94,6 +98,10 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
 
 def choose_main_metric(study: Study, result: SimulationResult) -> MetricSpec:
     """Return the monitored metric, or else one that the sites have reported."""
+    if study.is_private_script:  # only the sites have metrics
+        own_results = [site.global_model for site in result.sites if site.global_model is not None]
+        return select_metric(own_results[0], LOSS) if own_results else LOSS
+
     first_curve = next(iter(result.curves.values()))
     final_metrics, _ = list(first_curve.values())[-1]
     watched = find_reported_metric(study.rounds.monitored_metric, _reported_names(result))

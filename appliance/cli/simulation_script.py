@@ -20,7 +20,7 @@ from appliance.common.wrapping import format_warning
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import draft_from_entry
 from appliance.drafting.outside_files import has_code_file
-from appliance.drafting.script_choices import choose_arguments, choose_watch
+from appliance.drafting.script_choices import choose_arguments, choose_privacy, choose_watch
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_omitted
 from appliance.jobs.local_site import LocalSite
@@ -34,7 +34,7 @@ _MAX_NAME_LENGTH = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptOptions:
-    """A script, the words after ``--``, and the options for its files and metric. Methods raise OperatorError."""
+    """A script, the words after ``--``, and the options for its study. Methods raise OperatorError."""
 
     script: Path
     arguments: Sequence[str]
@@ -43,6 +43,8 @@ class ScriptOptions:
     exclude: tuple[Path, ...]
     weights: tuple[Path, ...]
     watch: MetricSpec | None
+    epsilon: float | None
+    batch_size: int | None
 
     @property
     def study_file(self) -> Path:
@@ -66,6 +68,7 @@ class ScriptOptions:
         draft = code.attach_bundle(draft, out, source=None, site=site, data=data)
         draft = code.attach_weights(draft, out, directory)
         draft = choose_arguments(draft, self.arguments, out, target.protocol)
+        draft = choose_privacy(draft, self.epsilon, self.batch_size, target.protocol)
         draft = choose_watch(draft, self.watch, out)
         study = parse_valid_study(draft.text, out)
 
@@ -93,6 +96,10 @@ class ScriptOptions:
 
         if rounds is not None:
             words += ["--rounds", str(rounds)]
+        if self.epsilon is not None:
+            words += ["--epsilon", f"{self.epsilon:g}"]
+        if self.batch_size is not None:
+            words += ["--batch-size", str(self.batch_size)]
         if self.watch is not None:
             words += ["--watch", self.watch.name]
             if self.watch.name not in BUILTIN_METRICS:

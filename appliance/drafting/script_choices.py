@@ -1,4 +1,4 @@
-"""Applies a script's arguments, ``--rounds`` and ``--watch`` to a draft."""
+"""Applies a script's arguments, ``--epsilon``, ``--rounds`` and ``--watch`` to a draft."""
 
 import dataclasses
 import re
@@ -10,17 +10,23 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value, format_value
 from appliance.drafting.draft import Draft
-from appliance.drafting.study_text import choose_edit, pair
+from appliance.drafting.study_text import PRIVATE_ROUNDS, choose_edit, pair
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
-from appliance.protocol.settings import TaskSettings
-from appliance.protocol.versioning import SCRIPT_ARGUMENTS_VERSION
+from appliance.protocol.settings import Privacy, TaskSettings, Training
+from appliance.protocol.versioning import PRIVATE_SCRIPTS_VERSION, SCRIPT_ARGUMENTS_VERSION
 from appliance.study_setup.study_file import parse_study
 from appliance.task_types.registry import task_type
 
 _ARGUMENTS_KEY = re.compile(r"(?m)^[ \t]*arguments *=")
 _OPTIONS_HEADER = re.compile(r"(?m)^[ \t]*\[task\.options\].*\n")
-_ROUNDS_HEADER = re.compile(r"(?m)^[ \t]*\[rounds\].*\n")
-_ROUNDS_NOTES = {"last": "the number of rounds", "watch": "the metric that selects the best model"}
+_NOTES = {
+    "last": "the number of rounds",
+    "watch": "the metric that selects the best model",
+    "batch_size": "as in the script's call of train_private",
+    "mechanism": "train_private adds the noise; no metrics are sent",
+    "epsilon": "the budget for each row, over all rounds",
+    "delta": "the probability that the guarantee fails",
+}
 
 
 def choose_arguments(draft: Draft, arguments: Sequence[str] | None, out: Path, protocol: int) -> Draft:
@@ -59,13 +65,36 @@ def _with_arguments(text: str, arguments: Sequence[str]) -> str:
     return choose_edit(edits, expected, "task.options.arguments")
 
 
+def choose_privacy(draft: Draft, epsilon: float | None, batch_size: int | None, protocol: int) -> Draft:
+    """Return a bundled script's new draft with DP-SGD; unchanged without an epsilon. Raises OperatorError."""
+    if epsilon is None:
+        return draft
+    if protocol < PRIVATE_SCRIPTS_VERSION:
+        raise OperatorError(
+            f"--epsilon with a script needs protocol {PRIVATE_SCRIPTS_VERSION}; once all members are upgraded: "
+            "p2pfl-node member finalize"
+        )
+
+    delta = Privacy().delta
+    batch_size = batch_size or Training().batch_size
+    text = _with_keys(draft.text, "training", {"batch_size": batch_size})
+    text = _with_keys(text, "rounds", {"last": PRIVATE_ROUNDS, "watch": None})
+    text = _with_keys(text, "privacy", {"mechanism": "dp-sgd", "epsilon": epsilon, "delta": delta})
+    report = [
+        ("privacy", f"epsilon {epsilon:g} at delta {delta:g}, for each row (not each person)"),
+        ("", "the script must train with train_private; its metrics stay at each site"),
+        ("batch size", f"{batch_size}, which that call must have too; set --batch-size N"),
+    ]
+    return dataclasses.replace(draft, text=text, report=[*draft.report, *report])
+
+
 def choose_rounds(draft: Draft, rounds: int | None, out: Path) -> Draft:
     """Return the draft of ``out`` with exactly this many rounds; unchanged for None. Raises OperatorError."""
     if rounds is None:
         return draft
 
     _require_own_training(draft, out, "--rounds", "rounds.last")
-    text = _with_rounds_keys(draft.text, {"last": rounds, "patience": None})
+    text = _with_keys(draft.text, "rounds", {"last": rounds, "patience": None})
     return dataclasses.replace(draft, text=text, report=[*draft.report, ("rounds", f"{rounds}, no early stopping")])
 
 
@@ -103,8 +132,11 @@ def choose_watch(draft: Draft, metric: MetricSpec | None, out: Path) -> Draft:
         return draft
 
     _require_own_training(draft, out, "--watch", "rounds.watch")
+    if parse_study(draft.text, out).is_private_script:
+        raise OperatorError("--watch has no effect on a private script, whose sites share no metrics; remove it")
+
     better = None if metric.name in BUILTIN_METRICS else metric.better
-    text = _with_rounds_keys(draft.text, {"watch": metric.name, "better": better})
+    text = _with_keys(draft.text, "rounds", {"watch": metric.name, "better": better})
     description = f"{metric.name}; {metric.better} is better"
     return dataclasses.replace(draft, text=text, report=[*draft.report, ("watch", description)])
 
@@ -116,24 +148,24 @@ def _require_own_training(draft: Draft, out: Path, option: str, key: str) -> Non
         raise OperatorError(f"{option} needs a script or a task that trains; in other study files, set {key}")
 
 
-def _with_rounds_keys(text: str, values: Mapping[str, Value | None]) -> str:
-    """Return a study file with these keys under ``[rounds]``. None removes a key."""
+def _with_keys(text: str, section: str, values: Mapping[str, Value | None]) -> str:
+    """Return a study file with these keys in a section. None removes a key."""
     present = {key: value for key, value in values.items() if value is not None}
     expected = tomllib.loads(text)
-    others = {key: value for key, value in expected.get("rounds", {}).items() if key not in values}
-    expected["rounds"] = others | present
+    others = {key: value for key, value in expected.get(section, {}).items() if key not in values}
+    expected[section] = others | present
 
-    lines = "".join(pair(key, value, _ROUNDS_NOTES.get(key, "")) for key, value in present.items())
-    header = _ROUNDS_HEADER.search(text)
+    lines = "".join(pair(key, value, _NOTES.get(key, "")) for key, value in present.items())
+    header = re.search(rf"(?m)^[ \t]*\[{section}\].*\n", text)
     if header is None:
-        edited = f"{text}\n[rounds]\n{lines}"
+        edited = f"{text}\n[{section}]\n{lines}"
     else:  # a task's options, which precede this table, may have keys with the same names
         rest = text[header.end() :]
         for key in values:
             rest = re.sub(rf"(?m)^[ \t]*{key} *=.*\n?", "", rest, count=1)
         edited = text[: header.end()] + lines + rest
 
-    settings = [f"rounds.{key} = {format_value(value)}" for key, value in present.items()]
+    settings = [f"{section}.{key} = {format_value(value)}" for key, value in present.items()]
     return choose_edit([edited], expected, " and ".join(settings))
 
 

@@ -1,6 +1,7 @@
 """Training scripts that use the site API."""
 
 import shlex
+from dataclasses import replace
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
@@ -13,7 +14,12 @@ from appliance.task_types.study_keys import KeyRule, KeyRules
 _NEEDS_READING = KeyRule(text="applies only if the script reads it", is_warning=False)
 _NEEDS_OWN_CODE = KeyRule(text='applies only if the script reads it from work.study["training"]; federate does not')
 _NEEDS_PENALTY = KeyRule(text="applies only if the script adds the penalty itself; otherwise this is not FedProx")
-_NEEDS_NOISE = KeyRule(text="applies only if the script adds the noise itself; the node adds none")
+_NEEDS_NOISE = KeyRule(
+    text="applies only if the script adds the noise itself; the node adds none. For train_private, set "
+    'privacy.mechanism = "dp-sgd"',
+    holds=lambda study: not study.is_private_script,
+)
+_NEEDS_READING_UNLESS_PRIVATE = replace(_NEEDS_READING, holds=lambda study: not study.is_private_script)
 _NEEDS_VERIFYING = KeyRule(
     text="applies only if the script verifies it, because each site starts the script itself",
     holds=lambda study: not study.task.bundle,
@@ -28,8 +34,10 @@ class Script(Program):
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
-        for key in ("training.learning_rate", "training.epochs", "training.batch_size", "training.seed"):
+        for key in ("training.learning_rate", "training.seed"):
             rules[key] += (_NEEDS_READING,)
+        for key in ("training.epochs", "training.batch_size"):
+            rules[key] += (_NEEDS_READING_UNLESS_PRIVATE,)
         for key in LOOP_KEYS + ADAM_KEYS:
             rules[f"training.{key}"] += (_NEEDS_OWN_CODE,)
         rules["training.proximal"] += (_NEEDS_PENALTY,)

@@ -47,6 +47,7 @@ EXEMPT = {
     "turns an error into a count": ("task.options.unlisted",),
     "matters when a site lacks the group column": ("task.options.split.fallback",),
     "matters when a site has few validation samples": ("privacy.min_validation_samples",),
+    "needs a script that calls train_private": ("privacy.mechanism",),
     "changes only figures": ("task.options.labels", "privacy.site_calibration", "rounds.rows"),
 }
 EXEMPT_KEYS = {key for keys in EXEMPT.values() for key in keys}

@@ -8,8 +8,11 @@ import click
 
 from appliance.cli.shared.help_layout import Command
 from appliance.common.errors import OperatorError
+from appliance.protocol.settings import Training
 from appliance.study_setup.study_file import reject_notebook
 
+_MIN_EPSILON = 0.05
+_MAX_EPSILON = 100
 _WORDS_AFTER_SEPARATOR = "p2pfl.words_after_separator"
 
 watch_option = click.option(
@@ -18,6 +21,26 @@ watch_option = click.option(
 better_option = click.option(
     "--better", type=click.Choice(["higher", "lower"]), help="Which values of a custom --watch metric are better."
 )
+epsilon_option = click.option(
+    "--epsilon",
+    type=float,
+    metavar="E",
+    help="Train with differential privacy, with this budget. A smaller E is more private; 1 to 8 is usual.",
+)
+batch_size_option = click.option(
+    "--batch-size",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help=f"With --epsilon: the batch size in the script's call of train_private.  [default: {Training().batch_size}]",
+)
+
+
+def validate_epsilon(epsilon: float | None, batch_size: int | None) -> None:
+    """Raise UsageError if --epsilon is out of range, or --batch-size lacks it."""
+    if epsilon is None and batch_size is not None:
+        raise click.UsageError("--batch-size needs a script and --epsilon. Put the script's own arguments after --.")
+    if epsilon is not None and not _MIN_EPSILON <= epsilon <= _MAX_EPSILON:
+        raise click.UsageError(f"--epsilon must be from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}; 1 to 8 is usual")
 
 
 class ScriptCommand(Command):

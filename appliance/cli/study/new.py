@@ -12,7 +12,13 @@ from click.core import ParameterSource
 from appliance.cli.shared.help_layout import Section
 from appliance.cli.shared.label_options import label_options
 from appliance.cli.shared.options import FILE, config_option
-from appliance.cli.shared.script_command import ScriptCommand, better_option, watch_option
+from appliance.cli.shared.script_command import (
+    ScriptCommand,
+    batch_size_option,
+    better_option,
+    epsilon_option,
+    watch_option,
+)
 from appliance.cli.study import data_lookup
 from appliance.cli.study.code_options import code_options
 from appliance.cli.study.new_drafter import Drafter
@@ -78,10 +84,13 @@ _SECTIONS = [
             "--exclude",
             "--hash-categories",
             "--threshold",
-            "--epsilon",
-            "--range",
         ],
         text="All studies of one table validate on the same rows, whatever their label and features.",
+    ),
+    Section(
+        title="Differential privacy",
+        names=["--epsilon", "--range", "--batch-size"],
+        text="A SCRIPT must train with train_private, and its sites share no metrics.",
     ),
     Section(
         title="Statistics (--template statistics)",
@@ -147,12 +156,8 @@ _SECTIONS = [
     help="With two classes: predict the last one if its probability is at least P, and report sensitivity and "
     "specificity there. It also applies to images, --from and --evaluate.",
 )
-@click.option(
-    "--epsilon",
-    type=float,
-    metavar="E",
-    help="Train with differential privacy, with this budget. A smaller E is more private; 1 to 8 is usual.",
-)
+@epsilon_option
+@batch_size_option
 @click.option(
     "--range",
     "bounds",

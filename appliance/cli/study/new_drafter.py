@@ -19,7 +19,13 @@ from appliance.drafting.draft import Draft
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import draft_from_study
 from appliance.drafting.from_result import draft_evaluation
-from appliance.drafting.script_choices import choose_arguments, choose_rounds, choose_watch, report_default_rounds
+from appliance.drafting.script_choices import (
+    choose_arguments,
+    choose_privacy,
+    choose_rounds,
+    choose_watch,
+    report_default_rounds,
+)
 from appliance.drafting.site_choice import choose_sites
 from appliance.drafting.study_text import Target
 from appliance.drafting.threshold_choice import choose_threshold
@@ -80,6 +86,8 @@ class Drafter:
             draft = options.code.attach_weights(draft, self.out, self._code_dir)
         draft = record_packages(draft, self.out, options.code, self.site, self._protocol)
         draft = choose_arguments(draft, options.arguments, self.out, self._protocol)
+        if options.has_script:
+            draft = choose_privacy(draft, options.epsilon, options.batch_size, self._protocol)
         draft = choose_watch(draft, options.watch, self.out)
         draft = choose_rounds(draft, options.rounds, self.out)
         if options.rounds is None and options.source is None:

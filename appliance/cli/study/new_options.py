@@ -11,14 +11,12 @@ import click
 
 from appliance.cli.shared.label_options import LabelOptions
 from appliance.cli.shared.options import is_given
-from appliance.cli.shared.script_command import locate_script, split_words
+from appliance.cli.shared.script_command import locate_script, split_words, validate_epsilon
 from appliance.cli.study.code_options import CodeOptions
 from appliance.drafting.script_choices import parse_watch
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.settings import IMAGE_TASK
 
-_MIN_EPSILON = 0.05
-_MAX_EPSILON = 100
 _TABLE_OPTIONS = ("is_regression", "hash_categories")
 _NETWORK_OPTIONS = ("architecture", "weights", "freeze", "compute_last_layer")
 _IMAGE_OPTIONS = (*_NETWORK_OPTIONS, "size", "group")
@@ -72,6 +70,7 @@ class NewOptions:
     label: str | None
     model: str | None
     epsilon: float | None
+    batch_size: int | None
     threshold: float | None
     bounds: tuple[float, float] | None
     template: str | None
@@ -118,6 +117,7 @@ class NewOptions:
             label=values["label"],
             model=values["model"],
             epsilon=values["epsilon"],
+            batch_size=values["batch_size"],
             threshold=values["threshold"],
             bounds=values["bounds"],
             template=values["template"],
@@ -216,11 +216,18 @@ def _validate_evaluation_options(options: NewOptions) -> None:
 
 
 def _validate_privacy_options(options: NewOptions, *, has_images: bool) -> None:
-    if _is_any_given(("epsilon", "bounds")) and (has_images or not options.is_tabular_model):
+    is_table = options.is_tabular_model and not has_images
+    if is_given("epsilon") and not (is_table or options.has_script):
         raise click.UsageError(
-            "--epsilon and --range need a table's --label, and no --template; for another model, set privacy.epsilon "
-            "in the study file"
+            "--epsilon needs a script, or a table's --label, and no --template; for another model, set "
+            "privacy.epsilon in the study file"
         )
+    if is_given("bounds") and not is_table:
+        raise click.UsageError("--range needs a table's --label, and no --template")
+    if is_given("batch_size") and not options.has_script:
+        raise click.UsageError("--batch-size needs a script and --epsilon; otherwise set training.batch_size")
+    validate_epsilon(options.epsilon, options.batch_size)
+
     if options.bounds is not None:
         low, high = options.bounds
         if not -math.inf < low < high < math.inf:
@@ -228,8 +235,6 @@ def _validate_privacy_options(options: NewOptions, *, has_images: bool) -> None:
     if options.epsilon is None:
         return
 
-    if not _MIN_EPSILON <= options.epsilon <= _MAX_EPSILON:
-        raise click.UsageError(f"--epsilon must be from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}; 1 to 8 is usual")
     if options.where:
         raise click.UsageError("--epsilon allows no --where; export the cohort as a dataset of its own")
     if is_given("time"):

@@ -166,6 +166,11 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
             f"{file} allows epsilon {limit:g} for all studies of {task.data}, so this site can't finish. "
             "Choose a smaller epsilon."
         )
+    if limit is not None and study.privacy.epsilon is None and task.bundle and isinstance(task_type(task), Script):
+        warnings.append(
+            f"{file} gives {task.data} a privacy budget, so this site can't take part. Train with train_private, "
+            "and add --epsilon."
+        )
     if _is_plugin(study) and config.studies.code is None:
         warnings.append(
             f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '

@@ -43,7 +43,9 @@ class ScriptEpochsJob(Job[int], frozen=True):
 
     def run(self, _: Caller, /) -> int:
         # Without a last round, the script has no reason to warn that the study has other epochs.
-        study = replace(self.study, rounds=replace(self.study.rounds, last=None))
+        study = self.study
+        if not study.is_private_script:  # it is invalid without one
+            study = replace(study, rounds=replace(study.rounds, last=None))
         setups = list(site_setups(study, self.sites))
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache:
             model = Simulation(study, setups, Path(cache), bundle=self.bundle).initial_model

@@ -12,6 +12,7 @@ from appliance.protocol.settings import Delivery, Rounds
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import PROTOCOL_VERSION, ROUND_RULES_VERSION
+from appliance.site.work_orders import is_charged_to_ledger
 from appliance.study_setup.start_rules import ClusterFacts
 from appliance.task_types.registry import task_type
 
@@ -57,7 +58,7 @@ def _site_limits(study: Study, sites: SimulatedSites, cluster: ClusterFacts) -> 
     if cluster.protocol < ROUND_RULES_VERSION:
         yield f"The cluster has protocol {cluster.protocol}, but these rounds follow protocol {PROTOCOL_VERSION}."
 
-    has_ledger = study.privacy.epsilon is not None and not task_type(study.task).runs_program
+    has_ledger = study.privacy.epsilon is not None and is_charged_to_ledger(study)
     if has_ledger and any(find_budget(study.task.data, config.data) for config in sites.configs):
         yield "The sites' privacy ledgers are neither read nor charged. To test what is left of a budget, run check."
 
@@ -66,6 +67,9 @@ def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
     task = task_type(study.task)
     if task.has_server_app:
         yield "The ServerApp does not run, so nothing compares it with these models."
+    if study.is_private_script:
+        yield "The noise of privacy.epsilon has no seed, so every run gives other results."
+        yield "Each site sees only its own results. Settings that you tune on real rows are outside the guarantee."
     if task.runs_program:
         return
 

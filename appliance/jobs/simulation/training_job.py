@@ -51,6 +51,7 @@ class SimulationResult(Struct, frozen=True):
         sites, last_round: each site's results with the last strategy, and the round that produced that global model.
         has_ended_scripts: whether the code after the script's loop has run.
         shared_epochs: the epochs before a script's personal ones; None if it has none.
+        epsilon: the most that a site has spent with the last strategy; 0 without differential privacy.
         kept: None unless the job has an ``archive``.
     """
 
@@ -64,6 +65,7 @@ class SimulationResult(Struct, frozen=True):
     has_ended_scripts: bool
     shared_epochs: int | None
     kept: KeptResults | None
+    epsilon: float = 0.0
 
 
 class SimulationJob(Job[SimulationResult], frozen=True):
@@ -162,6 +164,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         if self.trains_alone:
             _train_alone(simulation, caller)
 
+        last_entry = simulation.state.lineage.last_entry
         return SimulationResult(
             names=simulation.names,
             curves=curves,
@@ -173,6 +176,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             has_ended_scripts=simulation.has_ended_scripts,
             shared_epochs=self._count_shared_epochs(simulation),
             kept=self._keep_results(simulation, caller),
+            epsilon=last_entry.epsilon if last_entry else 0.0,
         )
 
     def _keep_results(self, simulation: Simulation, caller: Caller) -> KeptResults | None:
