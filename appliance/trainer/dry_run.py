@@ -5,10 +5,10 @@ import textwrap
 import torch
 
 from appliance.aggregation.serialization import data_size
+from appliance.tensors.nested_tensors import tensors_in
 from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.datasets.sample_datasets import split_indices
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.nested_tensors import tensors_in
 from appliance.trainer.training.shared_tensors import Network
 
 _TEXT_WIDTH = 66

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, Generic, TypeVar
 
-from appliance.trainer.tensors.nested_tensors import Nested
+from appliance.tensors.nested_tensors import Nested
 
 T = TypeVar("T")
 

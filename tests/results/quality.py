@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from sklearn.metrics import d2_log_loss_score, roc_auc_score
 
 from appliance.cli.main import main as cli
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.drafting.study_text import Target
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.study import Study
 from appliance.study_setup.study_file import load_study, render_study
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.predict import predict
 from bench import public_tables
 

@@ -21,12 +21,12 @@ from appliance.cli.main import main
 from appliance.common.ids import compute_digest
 from appliance.config import template
 from appliance.config.config import load
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Consensus, Data
 from appliance.protocol.study import Study
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import load_study, render_study
-from appliance.trainer.privacy.secure_random import SecureRandom
 from tests.end_to_end.flower.environments import OLDEST as FLOWER_PYTHON
 from tests.ports import free_ports
 

@@ -17,8 +17,8 @@ from appliance.task_types.flower_app import FlowerApp
 from appliance.task_types.image_options import ImageOptions, parse_image_options
 from appliance.task_types.registry import TASK_TYPES, task_type
 from appliance.task_types.tabular_options import Options, Split
+from appliance.tensors.seeding import seeded
 from appliance.trainer.images.network import build_network
-from appliance.trainer.tensors.seeding import seeded
 from tests.results.small_studies import (
     CONFIG,
     MAX_SITES,

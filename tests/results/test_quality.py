@@ -6,8 +6,8 @@ import pytest
 from appliance.aggregation.column_counts import ColumnCounts
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.trees import binning
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
-from appliance.trainer.privacy.secure_random import SecureRandom
 from tests.results.quality import MODELS, measure
 
 pytestmark = pytest.mark.timeout(600)

@@ -19,11 +19,11 @@ from appliance.protocol.versioning import required_features
 from appliance.study_setup.study_file import load_study
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import parse_options
+from appliance.tensors.nested_tensors import CPU
 from appliance.trainer.evaluation.evaluator import Evaluator
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.tabular.predict import _load_network, predict
 from appliance.trainer.tabular.task import tabular
-from appliance.trainer.tensors.nested_tensors import CPU
 from tests.results.small_studies import CONFIG, _model_file, build_study, node_files, run, simulate_once, workspace
 from tests.unit.node.api.entries import entry
 

@@ -11,9 +11,9 @@ from unittest import mock
 import msgspec
 import numpy as np
 
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.node.node import TICK_S, RunningNode
 from appliance.protocol.settings import Consensus, Delivery, Privacy, Rounds
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trainer import Trainer
 from tests.results.work_meter import ROUND_TRIP_S, Meter
 from tests.simulated.virtual import cluster as virtual

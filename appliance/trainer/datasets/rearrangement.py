@@ -9,9 +9,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from appliance.tensors.nested_tensors import map_tensors, tensors_in
 from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Samples, Stored
-from appliance.trainer.tensors.nested_tensors import map_tensors, tensors_in
 
 Indices = NDArray[np.int64]
 

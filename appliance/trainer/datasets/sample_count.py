@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from appliance.trainer.tensors.seeding import seeded
+from appliance.tensors.seeding import seeded
 
 
 def count_samples(dataset: Sized) -> int:

@@ -14,8 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.datasets.random_transforms import find_random_transforms
-from appliance.trainer.tensors.nested_tensors import (
+from appliance.tensors.nested_tensors import (
     CPU,
     Nested,
     batch_length,
@@ -24,7 +23,8 @@ from appliance.trainer.tensors.nested_tensors import (
     tensors_in,
     to_device,
 )
-from appliance.trainer.tensors.seeding import seed_all
+from appliance.tensors.seeding import seed_all
+from appliance.trainer.datasets.random_transforms import find_random_transforms
 
 log = logging.getLogger(__name__)
 

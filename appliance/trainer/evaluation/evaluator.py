@@ -19,7 +19,11 @@ from torch import Tensor, nn
 
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.clipping import OUT_OF_MEMORY
 from appliance.protocol.model_metadata import MAX_CLASSES, MAX_LOSS, MAX_METRICS, MetricNames
+from appliance.tensors.module_snapshot import ModuleSnapshot
+from appliance.tensors.nested_tensors import CPU, Nested, batch_length, map_tensors, tensors_in
+from appliance.tensors.seeding import secret_seed, seed_each
 from appliance.trainer import released_names
 from appliance.trainer.datasets.sample_datasets import Batch, Samples, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.task import Task
@@ -32,10 +36,8 @@ from appliance.trainer.tensors.classification import (
     require_logits,
 )
 from appliance.trainer.tensors.forward_pass import compute_loss, ignores_all_targets, run_network
-from appliance.trainer.tensors.nested_tensors import CPU, Nested, batch_length, map_tensors, tensors_in
-from appliance.trainer.tensors.seeding import secret_seed, seed_each
 from appliance.trainer.training.sample_checks import SampleChecker
-from appliance.trainer.training.sample_isolation import OUT_OF_MEMORY, ModuleSnapshot, read_batches
+from appliance.trainer.training.sample_isolation import read_batches
 from appliance.trainer.training.sample_screening import SampleScreening
 
 _MAX_BATCH_SIZE = 500

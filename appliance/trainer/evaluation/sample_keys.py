@@ -10,10 +10,10 @@ from collections.abc import Iterable
 import numpy as np
 import torch
 
+from appliance.tensors.nested_tensors import tensors_in
 from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.key_arrays import Keys
 from appliance.trainer.task import Rows, Samples, Task
-from appliance.trainer.tensors.nested_tensors import tensors_in
 
 """One key for each sample. Equal samples have equal keys."""
 _KEY_BYTES = 8

@@ -17,9 +17,9 @@ from torch.utils import _pytree as pytree
 
 from appliance.common.errors import OperatorError
 from appliance.system.installation import install_advice
+from appliance.tensors.nested_tensors import Nested, tensors_in
 from appliance.trainer.export.program import trace_program, verification_batches
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.nested_tensors import Nested, tensors_in
 
 MAX_WEIGHT_BYTES = 2_000_000_000
 """An ONNX file is one Protocol Buffers message, of at most 2 GiB with the graph."""

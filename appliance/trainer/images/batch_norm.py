@@ -2,6 +2,7 @@
 
 from torch import nn
 
+from appliance.dp_sgd.batch_norm import freeze_statistics
 from appliance.task_types.image_options import BatchNormMode
 
 _MIN_MOMENTUM = 0.1
@@ -14,15 +15,10 @@ def set_batch_norm_mode(network: nn.Module, mode: BatchNormMode) -> None:
             continue
 
         if mode == "frozen":
-            layer.register_forward_pre_hook(_use_running_statistics)
+            freeze_statistics(layer)
         else:
             layer.get_buffer("num_batches_tracked").zero_()  # pretrained weights have their own count
             layer.register_forward_pre_hook(_set_momentum)
-
-
-def _use_running_statistics(layer: nn.BatchNorm2d, _inputs: object) -> None:
-    if layer.training:
-        layer.train(mode=False)
 
 
 def _set_momentum(layer: nn.BatchNorm2d, _inputs: object) -> None:

@@ -12,13 +12,13 @@ from appliance.protocol.stored_texts import is_warning_note
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
+from appliance.tensors.seeding import seeded
 from appliance.trainer import released_names
 from appliance.trainer.datasets.plain_datasets import wrap_datasets
 from appliance.trainer.loading import task_code
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.programs.failures import advise
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.seeding import seeded
 from appliance.trainer.vision import declare_operators
 
 _MAX_CLASS_NAMES_LENGTH = 300

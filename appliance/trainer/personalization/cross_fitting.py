@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from appliance.aggregation.counts import IGNORE_INDEX
+from appliance.tensors.nested_tensors import to_device
 from appliance.trainer.datasets.sample_datasets import Rows, UnevenSamplesError, split_indices
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
-from appliance.trainer.tensors.nested_tensors import to_device
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.training_loop import flush_denormals
 

@@ -10,6 +10,8 @@ from torch import Tensor, nn
 from appliance.common.ids import compute_digest
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.model_metadata import Gain, Metrics
+from appliance.tensors.nested_tensors import is_stacked, repeat_twice, to_device
+from appliance.tensors.seeding import seed_each
 from appliance.trainer.datasets.sample_datasets import Batch, split_indices
 from appliance.trainer.personalization.acceptance import compute_metrics, rejection_reason
 from appliance.trainer.personalization.cross_fitting import fold_masks, predict_logits
@@ -22,8 +24,6 @@ from appliance.trainer.personalization.ensemble_weights import (
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.forward_pass import run_network
-from appliance.trainer.tensors.nested_tensors import is_stacked, repeat_twice, to_device
-from appliance.trainer.tensors.seeding import seed_each
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.training_loop import flush_denormals
 

@@ -8,8 +8,8 @@ from threading import Event
 import torch
 from torch import Tensor
 
+from appliance.tensors.backward_pass import compute_gradients
 from appliance.trainer.task import Task
-from appliance.trainer.training.backward_pass import compute_gradients
 
 _JACKKNIFE_GROUPS = 50
 _TOLERANCE = 1e-4

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import DataName, Digest, Round
 from appliance.consent.privacy_limit import LIMIT_DELTA, Budget, find_budget
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -40,7 +41,6 @@ from appliance.trainer.privacy.path_record import (
     record_paths,
 )
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, RECORD_NAME, UNBOUNDED_EPSILON, read_record
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.privacy.shortfall import charge_shortfall
 
 _MIN_FRACTION = 1e-12

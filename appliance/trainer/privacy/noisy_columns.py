@@ -10,10 +10,10 @@ from appliance.aggregation.column_counts import ColumnCounts
 from appliance.aggregation.column_grid import CELLS, NOISE_FACTORS, count_values
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.common.small_counts import MIN_ROWS
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import COLUMNS_FRACTION, MIN_ROWS_IN_SIGMAS
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.secure_random import SecureRandom
 
 _FIXED_POINT_SCALE = 1_000_000
 

@@ -8,10 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.column_statistics import ColumnSums
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import COLUMNS_FRACTION
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.noisy_columns import estimate_bounded, synthetic_sums
-from appliance.trainer.privacy.secure_random import SecureRandom
 
 _MIN_TAIL = 0.05
 _MAX_TAIL = 0.25

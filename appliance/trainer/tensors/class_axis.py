@@ -6,9 +6,9 @@ import functools
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
+from appliance.tensors.nested_tensors import Nested, map_tensors, repeat_twice
 from appliance.trainer.tensors.classification import require_logits
 from appliance.trainer.tensors.forward_pass import BatchHooks, run_network
-from appliance.trainer.tensors.nested_tensors import Nested, map_tensors, repeat_twice
 
 
 def is_class_last(task: BatchHooks, network: nn.Module, sample: tuple[Nested, Nested]) -> bool:

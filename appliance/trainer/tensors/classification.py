@@ -8,7 +8,7 @@ from torch.nn import functional
 
 from appliance.aggregation.counts import IGNORE_INDEX
 from appliance.common.errors import OperatorError
-from appliance.trainer.tensors.nested_tensors import Nested
+from appliance.tensors.nested_tensors import Nested
 
 PROBABILITY_DECIMALS = 6
 """The precision of the probabilities in a file of predictions."""

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
+from appliance.tensors.nested_tensors import Nested, map_tensors, repeat_twice, tensors_in
 from appliance.trainer.tensors.classification import main_output
-from appliance.trainer.tensors.nested_tensors import Nested, map_tensors, repeat_twice, tensors_in
 
 
 class BatchHooks(Protocol):

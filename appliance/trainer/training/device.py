@@ -12,8 +12,8 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Machine
+from appliance.tensors.nested_tensors import CPU, leaves, tensors_in, to_device
 from appliance.trainer.task import Stored, Task
-from appliance.trainer.tensors.nested_tensors import CPU, leaves, tensors_in, to_device
 
 MAX_MOVED_BYTES = 2**24
 """A task's attribute with more bytes in tensors stays on the CPU, so that a dataset doesn't fill the device."""

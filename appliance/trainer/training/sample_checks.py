@@ -21,7 +21,19 @@ from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.aggregation.counts import IGNORE_INDEX
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.clipping import OUT_OF_MEMORY
 from appliance.protocol.model_metadata import MAX_LOSS
+from appliance.tensors.backward_pass import compute_gradients
+from appliance.tensors.module_snapshot import ModuleSnapshot
+from appliance.tensors.nested_tensors import (
+    CPU,
+    Nested,
+    is_stacked,
+    map_tensors,
+    repeat_twice,
+    select,
+    tensors_in,
+)
 from appliance.trainer.datasets.sample_datasets import Batch, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.classification import (
@@ -31,18 +43,8 @@ from appliance.trainer.tensors.classification import (
     require_logits,
 )
 from appliance.trainer.tensors.forward_pass import ignores_all_targets, run_network
-from appliance.trainer.tensors.nested_tensors import (
-    CPU,
-    Nested,
-    is_stacked,
-    map_tensors,
-    repeat_twice,
-    select,
-    tensors_in,
-)
-from appliance.trainer.training.backward_pass import compute_gradients
 from appliance.trainer.training.device import on_cpu
-from appliance.trainer.training.sample_isolation import OUT_OF_MEMORY, ModuleSnapshot
+from appliance.trainer.training.sample_isolation import snapshot_network
 from appliance.trainer.training.shared_tensors import Network
 
 SCAN_TIMEOUT_S = 30.0
@@ -111,7 +113,7 @@ class SampleChecker:
 
     @functools.cached_property
     def _snapshot(self) -> ModuleSnapshot:
-        return ModuleSnapshot(self.task, self._untrained_network)
+        return snapshot_network(self.task, self._untrained_network)
 
     def is_bad(self, sample: Batch) -> bool:
         """Return whether a batch of one sample has a defect, regardless of the samples examined before."""

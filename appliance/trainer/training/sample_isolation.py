@@ -1,20 +1,14 @@
 """Keeps one sample from affecting the results of others, as differential privacy requires."""
 
 import contextlib
-from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
 
-import numpy as np
-import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from appliance.dp_sgd.clipping import OUT_OF_MEMORY
+from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Samples
 from appliance.trainer.task import Task
-
-OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
-"""Failures of the machine, for which no sample is omitted."""
 
 # By name, so that a trainer imports only its own task.
 _MLP_TASKS = {
@@ -64,96 +58,7 @@ def read_batches(dataset: Rows, places: Sequence[Tensor], seed: int) -> Iterator
             yield None
 
 
-class _SavedTensor(NamedTuple):
-    """What is needed to restore a tensor in its original storage.
-
-    Attributes:
-        tensor: the object that the module holds.
-        data: ``tensor.data`` when it was saved.
-        elements: a writable view of ``data``.
-        values: a copy of ``elements``.
-    """
-
-    tensor: Tensor
-    data: Tensor
-    elements: Tensor
-    values: Tensor
-
-
-def _save_tensor(tensor: Tensor) -> _SavedTensor:
-    data = tensor.data
-    elements = data
-    if data.layout is torch.strided and 0 in data.stride():
-        # An expanded tensor can't be written to, so keep only the first element along each expanded axis.
-        slices = [slice(0, 1) if stride == 0 else slice(None) for stride in data.stride()]
-        elements = data[tuple(slices)]
-    return _SavedTensor(tensor=tensor, data=data, elements=elements, values=elements.clone())
-
-
-class ModuleSnapshot:
-    """A copy of the state of a network and of its task's modules, to undo whatever a sample writes to them.
-
-    It covers parameters, buffers and other attributes, also inside containers. Frozen parameters are copied too,
-    because a write through ``.data`` can't be detected.
-    """
-
-    def __init__(self, task: Task, network: nn.Module) -> None:
-        task_modules = [value for value in vars(task).values() if isinstance(value, nn.Module)]
-        self._roots = (network, *task_modules)
-        self.save()
-
-    def save(self) -> None:
-        """Replace the copy with the current state."""
-        self._containers: list[tuple[Any, Any]] = []
-        self._tensors: list[_SavedTensor] = []
-        self._arrays: list[tuple[NDArray[Any], NDArray[Any]]] = []
-        self._scripted: list[tuple[nn.Module, str, Tensor]] = []
-
-        pending: list[object] = list(self._roots)
-        seen: dict[int, object] = {}  # holds the values, so that their ids stay unique
-        while pending:
-            value = pending.pop()
-            if id(value) not in seen:
-                seen[id(value)] = value
-                pending += self._save_value(value)
-
-    def _save_value(self, value: Any) -> Sequence[Any]:
-        """Copy one value, and return the values that it contains."""
-        if isinstance(value, nn.Module):
-            if isinstance(value, torch.jit.ScriptModule):  # its tensors are not in ``vars``
-                for name, buffer in value.named_buffers(recurse=False):
-                    self._scripted.append((value, name, buffer))
-            return [vars(value), *value.children(), *value.parameters(recurse=False), *value.buffers(recurse=False)]
-
-        # Only these exact types: other containers may be immutable.
-        value_type = type(value)
-        if value_type in (dict, OrderedDict, defaultdict, Counter):
-            self._containers.append((value, dict(value)))
-            return list(value.values())
-        if value_type in (list, set, deque):
-            self._containers.append((value, list(value)))
-            return list(value)
-
-        if isinstance(value, Tensor) and not value.is_inference():
-            self._tensors.append(_save_tensor(value))
-        elif isinstance(value, np.ndarray) and value.flags.writeable:
-            self._arrays.append((value, value.copy()))
-        return value if isinstance(value, tuple) else ()
-
-    def restore(self) -> None:
-        """Return to the saved state. Tensors keep their storage, which optimizers refer to."""
-        for container, items in self._containers:
-            if container or items:
-                container.clear()
-                if isinstance(container, dict | set):
-                    container.update(items)
-                else:
-                    container.extend(items)
-
-        for module, name, buffer in self._scripted:
-            setattr(module, name, buffer)
-        for saved in self._tensors:
-            saved.elements.copy_(saved.values)
-            saved.tensor.data = saved.data
-        for array, values in self._arrays:
-            array[...] = values
+def snapshot_network(task: Task, network: nn.Module) -> ModuleSnapshot:
+    """Return a snapshot of a network and of its task's modules."""
+    task_modules = [value for value in vars(task).values() if isinstance(value, nn.Module)]
+    return ModuleSnapshot(network, *task_modules)

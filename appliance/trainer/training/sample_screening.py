@@ -12,10 +12,10 @@ from threading import Event
 import torch
 from torch import Tensor, nn
 
+from appliance.tensors.nested_tensors import CPU
+from appliance.tensors.seeding import secret_seed, seed_each
 from appliance.trainer.datasets.sample_datasets import batch_to, split_indices
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.nested_tensors import CPU
-from appliance.trainer.tensors.seeding import secret_seed, seed_each
 from appliance.trainer.training.sample_checks import SampleChecker
 from appliance.trainer.training.sample_isolation import read_batches
 

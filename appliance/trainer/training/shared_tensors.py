@@ -22,13 +22,14 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
+from appliance.tensors.module_snapshot import ModuleSnapshot
+from appliance.tensors.nested_tensors import CPU, map_tensors, to_device
+from appliance.tensors.seeding import seed_all, seeded
 from appliance.trainer.datasets.plain_datasets import has_own_sample_format
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.forward_pass import run_network
-from appliance.trainer.tensors.nested_tensors import CPU, map_tensors, to_device
-from appliance.trainer.tensors.seeding import seed_all, seeded
 from appliance.trainer.training.local_layers import find_local_tensors
-from appliance.trainer.training.sample_isolation import ModuleSnapshot
+from appliance.trainer.training.sample_isolation import snapshot_network
 
 _VARIANCE_SUFFIX = "running_var"
 """BatchNorm's variance buffer, which must not be negative because its square root is taken."""
@@ -109,7 +110,7 @@ class Network:
     @functools.cached_property
     def snapshot(self) -> ModuleSnapshot:
         """The one snapshot of the module, taken on first use. It needs as much memory as the module."""
-        return ModuleSnapshot(self._task, self.module)
+        return snapshot_network(self._task, self.module)
 
     def load(self, model: bytes) -> nn.Module:
         """Load a model's weights and return the module. Ignores any aggregation strategy state in the bytes.

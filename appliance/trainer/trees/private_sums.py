@@ -10,7 +10,7 @@ import numpy as np
 from appliance.aggregation.trees.forest import Floats, Forest, Integers
 from appliance.aggregation.trees.private.binning import count_rows
 from appliance.aggregation.trees.private.queries import channel_scales, private_query
-from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.trainer.task import Samples
 from appliance.trainer.trees.model import TreeModel
 from appliance.trainer.trees.score_cache import ScoredRows

@@ -21,6 +21,7 @@ from appliance.aggregation.trees.private.queries import private_query
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import compute_digest
 from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.protocol.settings import Machine
@@ -30,7 +31,6 @@ from appliance.task_types.value_counts import count_own_values
 from appliance.trainer.dry_run import describe_task, format_rows
 from appliance.trainer.evaluation.evaluator import HeartbeatCallback
 from appliance.trainer.privacy.ledger import PrivacyAccount
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer, TrainingResult

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 # The product never seeds the noise of trees and of differential privacy, so the test replaces its source.
 SITECUSTOMIZE = """\
 import numpy as np
-from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.dp_sgd.secure_random import SecureRandom
 
 SecureRandom._uniform = lambda _, count: 1 - np.random.default_rng(count).random(count)
 """

@@ -8,11 +8,11 @@ import pytest
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.queries import round_query
 from appliance.analysis.result import decode_tables
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.federation.secagg.encoding import estimate_histogram_bytes
 from appliance.protocol.model_metadata import STATISTICS_ROUND
 from appliance.protocol.settings import Delivery, Privacy, Rounds, TaskSettings
 from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Transcript
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trainer import Trainer
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import LARGE_TOY, TOY, running

@@ -24,10 +24,10 @@ from appliance.protocol.study import Study
 from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.tables.report_lines import WarningLine
+from appliance.tensors.nested_tensors import CPU
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, load_site_task
 from appliance.trainer.task import Rows, Samples, Task
-from appliance.trainer.tensors.nested_tensors import CPU
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.checkpoint import StateView, TrainingState
 from appliance.trainer.training.device import move_task

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from appliance.trainer.training.backward_pass import compute_gradients
+from appliance.tensors.backward_pass import compute_gradients
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

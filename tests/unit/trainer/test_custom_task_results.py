@@ -13,11 +13,11 @@ from torch.nn import functional
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings, Training
+from appliance.tensors.nested_tensors import CPU, to_device
 from appliance.trainer import image_tasks
 from appliance.trainer.loading import task_loader
 from appliance.trainer.personalization.federation_gain import compare_without_ensemble
 from appliance.trainer.task import Samples, Stored
-from appliance.trainer.tensors.nested_tensors import CPU, to_device
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.sample_checks import BadSampleError
 from tests.unit.trainer.test_any_model import SETTINGS, CustomLoop, CustomTask, equal, interrupted, rows, trained

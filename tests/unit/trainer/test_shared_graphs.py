@@ -3,7 +3,7 @@
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from appliance.trainer.training.backward_pass import compute_gradients
+from appliance.tensors.backward_pass import compute_gradients
 
 
 def test_checkpointed_layer_gets_gradients_from_precomputed_features_in_every_batch():

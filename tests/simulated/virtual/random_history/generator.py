@@ -18,10 +18,10 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.trainer.loading import task_code
-from appliance.trainer.privacy.secure_random import SecureRandom
 from tests.simulated.virtual.cluster import EVERY_OTHER_MINUTE, Cluster
 from tests.simulated.virtual.consortium import Consortium
 from tests.simulated.virtual.histories import HistoryResult, play

@@ -8,8 +8,8 @@ from PIL import Image
 from sklearn.datasets import load_digits
 
 from appliance.task_types.image_options import ImageOptions
+from appliance.tensors.seeding import seeded
 from appliance.trainer.images.network import build_network
-from appliance.trainer.tensors.seeding import seeded
 from tests.unit.trainer.images.samples import save
 
 SMALL_ARCHITECTURE = "shufflenet_v2_x0_5"

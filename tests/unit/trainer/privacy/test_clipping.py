@@ -201,7 +201,7 @@ def test_sum_equals_that_of_opacus(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
-    monkeypatch.delattr(PerSampleClipper, "clip_and_sum_samples")
+    monkeypatch.setattr(PerSampleClipper, "clip_and_sum_samples", None)
     task = builtin_task(seed)
     with monkeypatch.context() as patch:  # Opacus supports no in-place activation
         patch.setattr(nn.functional, "relu", lambda rows, **_: rows.relu())

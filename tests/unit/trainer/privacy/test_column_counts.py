@@ -7,9 +7,9 @@ from appliance.aggregation.column_counts import ColumnCounts, add_column_reports
 from appliance.aggregation.column_grid import CELLS
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.common.errors import RemoteError
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.noisy_columns import column_noise_warning, private_column_counts
-from appliance.trainer.privacy.secure_random import SecureRandom
 
 SIGMA_AT_EPSILON_1 = 3.73
 COLUMNS = {

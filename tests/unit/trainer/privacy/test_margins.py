@@ -5,6 +5,7 @@ import pytest
 
 from appliance.aggregation.counts import Counts
 from appliance.common.ids import compute_digest
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.site_outliers import find_outliers
 from appliance.federation.studies.snapshot import StudySnapshot
@@ -15,7 +16,6 @@ from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import InitialModel, Study
 from appliance.trainer.privacy.accounting import PrivacyPlan, full_budget_sigma
 from appliance.trainer.privacy.noisy_statistics import privatize_counts
-from appliance.trainer.privacy.secure_random import SecureRandom
 
 pytestmark = pytest.mark.slow
 

@@ -10,11 +10,11 @@ from torch import Tensor
 
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.noisy_statistics import can_report_evaluation
 from appliance.trainer.privacy.quantile_search import private_column_sums
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.tabular.task import tabular
 from appliance.trainer.task import Samples

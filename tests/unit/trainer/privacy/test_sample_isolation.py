@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from tests.unit.trainer.privacy.points import TRAINING, points

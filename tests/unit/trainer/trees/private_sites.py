@@ -8,11 +8,11 @@ import torch
 from appliance.aggregation.serialization import parse, read_layout, serialize_arrays
 from appliance.aggregation.strategies.tree_boosting import TreeBoosting
 from appliance.aggregation.trees.forest import parse_forest
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import Machine, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Samples
 from appliance.trainer.trees.trainer import TreeTrainer

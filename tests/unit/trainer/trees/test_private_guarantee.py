@@ -18,10 +18,10 @@ from appliance.aggregation.serialization import serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.private.queries import private_query
 from appliance.common.errors import PrivacyError, RemoteError
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import LOSS_BOUND
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.privacy.ledger import PrivacyAccount
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trees.model import TreeModel
 from appliance.trainer.trees.private_sums import PrivateSiteSums
 from tests.unit.trainer.trees.private_sites import make_rows, make_study, make_trainer, read_update, train, with_row

@@ -20,6 +20,7 @@ from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.aggregation.trees.queries import round_query
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.local.simulation.secure_sum import SiteBehavior
 from appliance.local.simulation.simulation import Simulation
@@ -27,7 +28,6 @@ from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSett
 from appliance.protocol.study import Study
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.export.program import export_program
-from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.trees.model import load_model
 from appliance.trainer.trees.site_sums import SiteSums

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
-from appliance.trainer.training.optimizers import Gradients
+Gradients = Sequence[Tensor | None]
 
 _COMPILED = "CompiledFunctionBackward"
 """The node of ``torch.compile``. All parameters that it uses are its inputs."""

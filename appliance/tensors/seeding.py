@@ -9,7 +9,7 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from appliance.trainer.tensors.nested_tensors import CPU
+from appliance.tensors.nested_tensors import CPU
 
 _T = TypeVar("_T")
 
@@ -32,13 +32,17 @@ def seed_all(seed: int, device: torch.device = CPU) -> None:
 
 
 @contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Seed the CPU's generators, and restore their states afterwards."""
+def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
+    """Seed the generators of the CPU and of ``device``, and restore their states afterwards."""
+    gpus = [device] if device.type == "cuda" else []
     numpy_state = np.random.get_state()
     python_state = random.getstate()
     try:
-        with torch.random.fork_rng(devices=[]):
+        with torch.random.fork_rng(devices=gpus):
             seed_all(seed)
+            for gpu in gpus:
+                with torch.cuda.device(gpu):  # a script's model need not be on the current one
+                    torch.cuda.manual_seed(seed)
             yield
     finally:
         np.random.set_state(numpy_state)
