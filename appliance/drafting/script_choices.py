@@ -82,7 +82,7 @@ def choose_privacy(draft: Draft, epsilon: float | None, batch_size: int | None, 
     text = _with_keys(text, "privacy", {"mechanism": "dp-sgd", "epsilon": epsilon, "delta": delta})
     report = [
         ("privacy", f"epsilon {epsilon:g} at delta {delta:g}, for each row (not each person)"),
-        ("", "the script must train with train_private; its metrics stay at each site"),
+        ("", "the script must call train_private; no site shares metrics"),
         ("batch size", f"{batch_size}, which that call must have too; set --batch-size N"),
     ]
     return dataclasses.replace(draft, text=text, report=[*draft.report, *report])

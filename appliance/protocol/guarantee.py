@@ -7,6 +7,9 @@ from msgspec import Struct
 
 AS_REPORTED = "as reported by the study's code"
 """Qualifies an epsilon that may depend on code other than a built-in task. Nobody can verify that it added noise."""
+IF_SCRIPT_COMPLIES = "if the approved script follows the rules for DP-SGD"
+"""Qualifies an epsilon that a site's ledger has counted for a script. Only a review can verify those rules."""
+_NOTES_BY_WEAKNESS = ("", IF_SCRIPT_COMPLIES, AS_REPORTED)
 
 
 class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
@@ -16,7 +19,7 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
         kind: ``private``: ``epsilon`` and ``delta`` hold; they are None otherwise. ``none``: the model was trained
             without differential privacy. ``unknown``: the cluster can't tell.
         reason: why there is no epsilon. The text enters the replicated state. In the operator API, a ``private``
-            guarantee may have ``AS_REPORTED`` here, which is never stored.
+            guarantee may have ``AS_REPORTED`` or ``IF_SCRIPT_COMPLIES`` here, which is never stored.
     """
 
     kind: Literal["private", "none", "unknown"]
@@ -45,6 +48,11 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 UNTRAINED = Guarantee(kind="private", epsilon=0.0, delta=0.0)
+
+
+def weakest_note(*notes: str) -> str:
+    """Return the qualification of a sum of epsilons that have these qualifications."""
+    return max(notes, key=_NOTES_BY_WEAKNESS.index)
 
 
 def with_note(text: str, note: str) -> str:

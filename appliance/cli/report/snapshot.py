@@ -66,7 +66,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     settings = {
         "description": study.description,
         "initial": study.initial is not None,
-        "privacy": _select(study.privacy, ("epsilon", "site_metrics")),
+        "privacy": _select(study.privacy, ("epsilon", "site_metrics", "mechanism")),
     }
     return {
         "origin": _describe_origin(details, now),

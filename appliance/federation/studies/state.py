@@ -181,11 +181,13 @@ class StudyState:
     @property
     def has_program_epsilon(self) -> bool:
         """Whether a program reports the epsilon. No ledger counts it, and the noise is unknown. For display only."""
-        return self.study.privacy.epsilon is not None and self.study.task.is_served_by_program(self.initial.task)
+        if self.study.privacy.epsilon is None or self.study.is_private_script:
+            return False
+        return self.study.task.is_served_by_program(self.initial.task)
 
     def with_margins(self, metrics: Metrics, sites: int = 1) -> tuple[Metrics, Margins]:
         """Return metrics for display, with the margins of the built-in trainer's noise. A program's have none."""
-        if self.has_program_epsilon:
+        if self.has_program_epsilon or self.study.is_private_script:
             return metrics, {}
         return with_margins(self.study, metrics, sites)
 

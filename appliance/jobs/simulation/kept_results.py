@@ -20,7 +20,7 @@ from appliance.node.status.site_results import site_results, site_results_versio
 from appliance.node.status.study_details import study_details
 from appliance.node.summary.builder import build_summary
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.guarantee import UNTRAINED
+from appliance.protocol.guarantee import Guarantee
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import SiteView, StudyDetails, StudyView
 from appliance.sdk.views.summary import ResultSummary
@@ -30,6 +30,7 @@ from appliance.system.files import state_errors
 from appliance.trainer.loading.workspace import SAVED_OUTPUT_FILE
 
 _MAX_NAME_LENGTH = 60
+_SIMULATED = Origin(Guarantee(kind="none", reason="no ledger counts a simulation"))
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ def collect_results(simulation: Simulation) -> KeptResults:
     return KeptResults(
         details=study_details(view, state, residuals={}, ancestry=Ancestry()),
         summary=build_summary(view, state, history=None),
-        lineage=lineage_view(state, Origin(UNTRAINED), stored=(), limit=0, evaluation=None),
+        lineage=lineage_view(state, _SIMULATED, stored=(), limit=0, evaluation=None),
         last_model=_state_dict(simulation.last_model),
         best_model=best_model,
     )

@@ -93,6 +93,10 @@ def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]
 
 def _row_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
     study = state.study
+    if study.is_private_script:
+        yield Note("The sites of a private script share no metrics. Each site sees only its own.")
+        return
+
     if state.has_program_epsilon:
         yield Note("The study's code reports these metrics. They are exact, unless that code adds noise itself.")
     elif study.privacy.epsilon is not None:

@@ -33,6 +33,8 @@ def _describe_sent(details: StudyDetails) -> str:
     if study.is_evaluation_only:
         return "evaluation statistics, once"
 
+    if study.is_private_script:
+        return "weights from DP-SGD and a noisy row count in each round, but no metrics"
     if study.computes_last_layer:
         text = (
             "for the last layer, counts of persons, each class's number of images and sums of features, the features' "
@@ -52,6 +54,9 @@ def _describe_sent(details: StudyDetails) -> str:
 def _describe_named(study: Study) -> str:
     if not study.privacy.shares_site_metrics:
         return "participation, but no metrics"
+
+    if study.is_private_script:
+        return "participation, noisy row counts, update norms"
 
     values = ["participation", "row counts", "validation metrics"]
     if not study.is_evaluation_only and study.trains_weights:

@@ -7,7 +7,7 @@ from appliance.common.ids import NodeName, short_digest
 from appliance.common.invisible_characters import escape_invisible
 from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_risks, shared_totals
-from appliance.sdk.review.code import code_risks, describe_failure, describe_packages, describe_task
+from appliance.sdk.review.code import code_risks, describe_failure, describe_packages, describe_task, script_rules
 from appliance.sdk.review.cohort import cohort_risks, table_topics
 from appliance.sdk.review.findings import LocalFindings, public_findings
 from appliance.sdk.review.risks import (
@@ -110,6 +110,7 @@ def _risks(
 ) -> Iterator[Topic]:
     study = details.study
     yield Topic("from its code", list(code_risks(study)))
+    yield Topic("script's rules", list(script_rules(study)))
     yield from local.risks
 
     if study.kind.has_model:

@@ -55,10 +55,35 @@ def code_risks(study: Study) -> Iterator[str]:
     yield _describe_unverified(task)
     if task.requirements or task.packages:
         yield "The packages that it names are code too, with the same access. Check each name before you install them."
-    if study.privacy.epsilon and task_type(task).runs_program:
+    if study.privacy.epsilon and task_type(task).runs_program and not study.is_private_script:
         yield "Only the code itself adds noise, and its epsilon is not charged to this site's ledger."
     if not study.kind.has_model:
         yield "All members read whatever it returns as its result."
+
+
+def script_rules(study: Study) -> Iterator[str]:
+    """Yield the rules that only a reader of a private script can verify; nothing for another study."""
+    if not study.is_private_script:
+        return
+
+    yield (
+        "It derives nothing from the site's data as a whole: no normalization, vocabularies, classes or class "
+        "weights, and no len(train_set) in a scheduler or in epochs=."
+    )
+    yield (
+        "Each row is one sample, in either the training or the validation set, whichever other rows exist. A seeded "
+        "random_split breaks this rule, because one more row reshuffles both sets. So does oversampling."
+    )
+    yield "No state passes between samples through the dataset, a transform, the loss or a global variable."
+    yield (
+        "The initial model does not depend on the data or on evaluate: no warm-up, no initialization from rows, and "
+        "no checkpoint that was trained on them."
+    )
+    yield (
+        "The schedule does not depend on the data or on evaluate: no early stopping, and no learning rate that "
+        "follows a loss."
+    )
+    yield "It sends nothing itself, and does not alter train_private, which runs in its process."
 
 
 def _describe_unverified(task: TaskSettings) -> str:

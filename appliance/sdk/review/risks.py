@@ -6,7 +6,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.small_counts import MIN_SHARED_SAMPLES, MIN_VALIDATION_SAMPLES
 from appliance.protocol.expectations import RANGE_RISK
-from appliance.protocol.guarantee import AS_REPORTED
+from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.shared_data import sends_update
@@ -18,13 +18,7 @@ _NO_NORM_LIMITS = "The study has no norm limits"
 def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
     """Yield what others may learn about a site's rows."""
     privacy = study.privacy
-    if privacy.epsilon is not None and not study.task.is_built_in:
-        yield f"The epsilon is {AS_REPORTED}: nobody can verify that the noise is added."
-    if privacy.epsilon is not None and study.initial is not None:
-        yield (
-            "The epsilon covers only this study, which uses an earlier model. If that model was trained with "
-            "differential privacy, the epsilons add up. Otherwise it can still reveal its rows."
-        )
+    yield from _epsilon_risks(study)
     if sends_update(study, site):
         yield from _update_risks(study)
         if study.kind.sums_histograms and not study.has_private_trees:
@@ -32,7 +26,7 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
         if study.computes_last_layer:
             yield from _lda_risks()
 
-    if not privacy.shares_site_metrics:
+    if not privacy.shares_site_metrics and not study.is_private_script:
         text = "If this site misses a round, the others can estimate how many {} it has, also of each class."
         if site in study.validation_sites:
             yield text.format("validation rows")
@@ -50,6 +44,23 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
             yield RANGE_RISK
     if study.rounds.uses_unseen_rows:
         yield "Comparing two evaluations of one model can reveal the rows that only one of them uses."
+
+
+def _epsilon_risks(study: Study) -> Iterator[str]:
+    """Yield what a study's epsilon rests on."""
+    privacy = study.privacy
+    if study.is_private_script:
+        yield (
+            "The script trains with the DP-SGD of the built-in tasks, and this site's ledger is charged before each "
+            f"round. The epsilon holds only {IF_SCRIPT_COMPLIES}. Have its code read."
+        )
+    elif privacy.epsilon is not None and not study.task.is_built_in:
+        yield f"The epsilon is {AS_REPORTED}: nobody can verify that the noise is added."
+    if privacy.epsilon is not None and study.initial is not None:
+        yield (
+            "The epsilon covers only this study, which uses an earlier model. If that model was trained with "
+            "differential privacy, the epsilons add up. Otherwise it can still reveal its rows."
+        )
 
 
 def validation_minimum_risks(study: Study) -> Iterator[str]:
@@ -213,7 +224,9 @@ def _may_repeat(study: Study, other: Study) -> bool:
 
 
 def _rollback_risks(study: Study) -> Iterator[str]:
-    if study.aggregation.most_drop == 1:
+    if study.is_private_script:
+        yield "The sites share no metrics, so no model is selected as the best, or rolled back automatically."
+    elif study.aggregation.most_drop == 1:
         yield "A worse model is not rolled back automatically (aggregation.most_drop)."
     elif study.privacy.epsilon is None:
         yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."

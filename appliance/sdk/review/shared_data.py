@@ -35,6 +35,11 @@ def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
     if study.is_evaluation_only:
         return
 
+    if study.is_private_script:
+        yield "This site's update: the trained weights and its number of rows, both with noise, and its spent epsilon."
+        yield "No metrics: what the script's evaluate returns stays at this site."
+        return
+
     if not sends_update(study, site):
         yield "This site only tests the model. It sends no weights, and no statistics of its columns."
     elif study.has_private_trees:
@@ -95,6 +100,9 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
 
 def column_statistics(details: StudyDetails) -> Iterator[str]:
     study = details.study
+    if study.is_private_script:
+        return
+
     is_table = task_type(study.task).has_feature_columns
     if not is_table:
         columns = f"each of {details.columns} columns" if details.columns else "each column"
@@ -121,6 +129,10 @@ def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:
         if study.shares_total_rows:
             yield "How many rows this site evaluates, and how many it has in all."
     if not study.privacy.shares_site_metrics:
+        return
+
+    if study.is_private_script:
+        yield "This site's noisy number of rows, and how much its update changes the model (the update norm)."
         return
 
     count = "exact number" if study.privacy.epsilon is None else "number"

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
-from appliance.protocol.guarantee import format_epsilon, with_note
+from appliance.protocol.guarantee import IF_SCRIPT_COMPLIES, format_epsilon, with_note
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
@@ -120,7 +120,7 @@ def _describe_sent(details: StudyDetails, site: NodeName) -> str:
 
     text = f"{_describe_numbers(details, site)}, {_describe_exchange(details, site)}."
     if study.privacy.shares_site_metrics:
-        named = ["row count", "metrics"]
+        named = ["noisy row count"] if study.is_private_script else ["row count", "metrics"]
         if study.privacy.shares_site_calibration:
             named.append("calibration")
         if sends_update(study, site) and study.trains_weights:
@@ -139,6 +139,8 @@ def _describe_numbers(details: StudyDetails, site: NodeName) -> str:
     if not sends_update(study, site):
         return "the model's metrics"
 
+    if study.is_private_script:
+        return "noisy weights without metrics"
     if study.computes_last_layer:
         weights = ", trained weights" if study.trains_weights else ""
         return f"each class's mean image features, their covariance{weights} and metrics"
@@ -165,6 +167,8 @@ def _describe_audience(study: Study) -> str:
         kept = "every total, even a count of 1"
     elif study.is_evaluation_only:
         kept = "the metrics"
+    elif study.is_private_script:
+        kept = "the models"
     else:
         kept = "the models and the metrics"
     return f"All members, including those that take no part or join later, get {kept}."
@@ -176,10 +180,7 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
     if not _takes_part(details, site):
         return "None to this site's data. The rest applies to the study's sites."
     if not study.task.is_built_in:
-        text = "The code can read all of this site's datasets, and send their rows."
-        if epsilon is not None:
-            text += f" Nobody can verify its epsilon of {epsilon:g}."
-        return text
+        return _describe_code_risk(details)
 
     if epsilon is not None:
         text = f"Differential privacy (epsilon {epsilon:g}) limits what a member can learn about one row."
@@ -208,6 +209,21 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
         f"Without differential privacy, a member that tries can learn {learned}. "
         "Approve only if your agreements forbid that."
     )
+
+
+def _describe_code_risk(details: StudyDetails) -> str:
+    study = details.study
+    epsilon = study.privacy.epsilon
+    text = "The code can read all of this site's datasets, and send their rows."
+    if epsilon is None:
+        return text
+    if not study.is_private_script:
+        return f"{text} Nobody can verify its epsilon of {epsilon:g}."
+
+    text += f" Its epsilon of {epsilon:g} holds only {IF_SCRIPT_COMPLIES}, which the full review lists."
+    if study.initial is not None:
+        text += f" {_describe_model_guarantee(details, epsilon)}"
+    return text
 
 
 def _describe_model_guarantee(details: StudyDetails, budget: float) -> str:

@@ -28,7 +28,7 @@ from appliance.cluster.raft.messages import LogPoint, Vote
 from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.evidence.check import RootOfTrust, VerificationError, check
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
-from appliance.protocol.guarantee import AS_REPORTED
+from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import (
     Change,
@@ -329,6 +329,13 @@ def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
     study = Study(name="loans", task=TaskSettings(name, **pin), privacy=Privacy(epsilon=1.0))
     output = verify_with_fingerprint(tmp_path, study, f"{name} 1 (3f1c0b9a7d42)")
     assert (AS_REPORTED not in output) == study.task.is_built_in
+
+
+@pytest.mark.parametrize(("initial", "note"), [(None, IF_SCRIPT_COMPLIES), ("study:earlier", AS_REPORTED)])
+def test_private_script_has_its_own_qualification_unless_its_initial_model_may_be_weaker(tmp_path, initial, note):
+    task = TaskSettings("script", bundle="sha256:" + "0" * 64)
+    study = Study(name="loans", initial=initial, task=task, privacy=Privacy(epsilon=1.0, mechanism="dp-sgd"))
+    assert f"epsilon spent: 1, {note}" in verify_with_fingerprint(tmp_path, study, "script")
 
 
 def verify_with_fingerprint(folder, study, fingerprint):

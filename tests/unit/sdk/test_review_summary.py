@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.protocol.guarantee import Guarantee
+from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES, Guarantee
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.review.builder import build_review
@@ -47,6 +47,7 @@ PRIVATE = changed(NETWORK, "privacy.epsilon", 3.0)
 EVALUATION = replace(NETWORK, initial="study:earlier", rounds=Rounds(last=0))
 IMAGES = replace(NETWORK, task=TaskSettings("image-classification", options={"classes": ["benign", "malignant"]}))
 PLUGIN = changed(NETWORK, "task.name", "ours:make")
+REPORTING_SCRIPT = replace(PRIVATE, task=TaskSettings("script", bundle=DIGEST, options={"script": "train.py"}))
 UNUSUAL = {
     "initial": (NETWORK, "weights.safetensors"),
     "task.name": (NETWORK, "script"),
@@ -73,6 +74,7 @@ SHOWN = {
     "privacy.colluding": (NETWORK, 2),
     "privacy.sites": (NETWORK, ("node1", "node2", "node3")),
     "privacy.site_metrics": (NETWORK, "shared"),
+    "privacy.mechanism": (REPORTING_SCRIPT, "dp-sgd"),
     "privacy.site_calibration": (changed(NETWORK, "privacy.site_metrics", "shared"), "shared"),
 }
 ONLY_IN_SETTINGS = {
@@ -97,6 +99,17 @@ def test_review_states_how_long_one_site_can_hold_up_the_cluster():
     review = build_review(details(study), [], "node0", LocalFindings(fit="fits"))
     risks = next(section for section in review.sections if section.key == "risks")
     assert any("12.2 hours" in text for topic in risks.topics for text in topic.texts)
+
+
+def test_review_tells_three_guarantees_apart_and_lists_the_rules_of_a_private_script():
+    def marks(study):
+        review = build_review(details(study), [], "node0", LocalFindings(fit="fits"))
+        text = " ".join(text for section in review.sections for topic in section.topics for text in topic.texts)
+        return {mark for mark in (AS_REPORTED, IF_SCRIPT_COMPLIES, "random_split", "not charged") if mark in text}
+
+    assert marks(PRIVATE) == set()
+    assert marks(REPORTING_SCRIPT) == {AS_REPORTED, "not charged"}
+    assert marks(changed(REPORTING_SCRIPT, "privacy.mechanism", "dp-sgd")) == {IF_SCRIPT_COMPLIES, "random_split"}
 
 
 @pytest.mark.parametrize("key", UNUSUAL)

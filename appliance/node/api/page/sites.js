@@ -34,6 +34,7 @@ function hasSeveralRoles(results) {
 // --- the table ---
 
 function noSiteResultsReason({ privacy }) {
+  if (privacy.mechanism === "dp-sgd") return "The sites of a private script share no metrics.";
   if (privacy.site_metrics === "shared") return "No site has reported its results for the best model.";
   if (store.report) return "This study shares only pooled metrics.";
 

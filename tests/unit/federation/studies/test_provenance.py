@@ -10,7 +10,7 @@ from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundSt
 from appliance.federation.studies.provenance import qualified_archived_origin, qualified_origins
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.model_views import lineage_view
-from appliance.protocol.guarantee import AS_REPORTED
+from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES
 from appliance.protocol.messages import UpdateReady
 from appliance.protocol.operator_requests import StartStudy
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
@@ -32,8 +32,8 @@ class History(Log):
         super().__init__()
         self.studies.protocol = protocol
 
-    def request(self, name, budget, initial=None, last=9, fingerprint=None, **changes):
-        privacy = Privacy(trusted_sites=True, epsilon=budget)
+    def request(self, name, budget, initial=None, last=9, fingerprint=None, mechanism=UNSET, **changes):
+        privacy = Privacy(trusted_sites=True, epsilon=budget, mechanism=mechanism)
         study = replace(STUDY, name=name, initial=initial, privacy=privacy, rounds=Rounds(last=last), **changes)
         first = InitialModel(compute_digest(name.encode()))
         if study.task.bundle:
@@ -143,6 +143,22 @@ def test_other_code_qualifies_its_epsilon_and_every_later_one_without_storing_th
     assert [log.shown(name).epsilon_note for name in "abcde"] == expected
     assert log.shown("e").epsilon == 2.0
     assert AS_REPORTED.encode() not in log.studies.encode()
+
+
+def test_chain_with_a_private_script_has_its_weakest_qualification():
+    script = TaskSettings("script", bundle=CODE)
+    log = History(7)
+    log.run("a", 1.0)
+    log.run("b", 1.0, "study:a", task=script, mechanism="dp-sgd")
+    log.run("c", 1.0, "study:b")
+    log.run("d", 1.0, "study:c", task=script)
+    log.run("e", 1.0, "study:d", task=script, mechanism="dp-sgd")
+
+    expected = ["", IF_SCRIPT_COMPLIES, IF_SCRIPT_COMPLIES, AS_REPORTED, AS_REPORTED]
+    assert [log.shown(name).guarantee.reason for name in "abcde"] == expected
+    assert [log.shown(name).epsilon_note for name in "abcde"] == expected
+    assert [name for name in "abcde" if log.studies.by_name[name].has_program_epsilon] == ["d"]
+    assert IF_SCRIPT_COMPLIES.encode() not in log.studies.encode()
 
 
 @pytest.mark.parametrize("fingerprint", ["", "ann", "own 1 (3f1c0b9a7d42)"])
