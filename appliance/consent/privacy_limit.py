@@ -135,7 +135,10 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lis
             "add privacy.epsilon to the study"
         )
 
-    # No ledger stops a script at the limit, so the whole study must fit.
+    if study.is_private_script:
+        return ""
+
+    # No ledger stops another program at the limit, so the whole study must fit.
     exceeds_limit = privacy.epsilon > limit or privacy.delta > LIMIT_DELTA
     if task_type(study.task).runs_program and exceeds_limit:
         return (

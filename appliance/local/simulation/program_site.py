@@ -31,6 +31,7 @@ from appliance.site.client import SOCKET
 from appliance.site.own_model import SIMULATION_VARIABLE
 from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
+from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.programs.bootstrap import start_up_marker
 from appliance.trainer.programs.echo import LineEcho
 from appliance.trainer.programs.program import Program
@@ -77,6 +78,7 @@ class ProgramSite:
         self._allows_any_metric = setup.allows_any_metric
         self._notices: dict[str, str] = {}
         self._folder = folder
+        self._account = ScriptAccount(folder / "privacy", study, lambda: setup.datasets)  # never the real ledger
         self._models = ModelStore(folder / "models")
         self._updates = UpdateStore(folder / "update")
         self._program: Program | None = None
@@ -144,6 +146,8 @@ class ProgramSite:
         self._models.mark_for_deletion(self._models.digests() - {digest})
         self._models.delete_marked()
 
+        if self._study.is_private_script:
+            order = replace(order, recorded_studies=())
         assignment = Assignment(order)
         assignment.allows_any_metric = self._allows_any_metric
         waiter = threading.Thread(target=self._enqueue, args=(assignment,), daemon=True)
@@ -255,5 +259,5 @@ class ProgramSite:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
         self._program.variables[SIMULATION_VARIABLE] = "1"
         echo = None if self._uses_terminal else LineEcho(self._label)
-        self._program.start_training(self.workspace, self._folder / SOCKET, echo)
+        self._program.start_training(self.workspace, self._folder / SOCKET, echo, self._account.begin)
         return self._program

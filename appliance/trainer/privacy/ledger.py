@@ -23,7 +23,7 @@ from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import RecordedStudy
-from appliance.system.files import prepare_directory, write_atomically
+from appliance.system.files import write_atomically
 from appliance.trainer.privacy.accounting import (
     PrivacyPlan,
     PrivacySpent,
@@ -32,6 +32,7 @@ from appliance.trainer.privacy.accounting import (
     full_budget_sigma,
 )
 from appliance.trainer.privacy.ledger_entry import NO_ROUND, LedgerEntry, encode_entries, read_entries
+from appliance.trainer.privacy.ledger_lock import lock_ledgers
 from appliance.trainer.privacy.path_record import (
     PATHS_NAME,
     PathRecord,
@@ -50,25 +51,48 @@ log = logging.getLogger(__name__)
 
 
 class Ledger:
-    """The ledger of one dataset, stored as ``NAME.json``. Only one process at a time may use its directory."""
+    """The ledger of one dataset, stored as ``NAME.json``. One thread at a time may use an instance."""
 
     def __init__(self, directory: Path, data: DataName, datasets: Mapping[DataName, Data]) -> None:
         """Open the ledger of ``data``. ``datasets`` are all datasets of the site, with their limits.
 
         Raises StateError.
         """
-        prepare_directory(directory)
         self._directory = directory
         self._path = directory / f"{data}.json"
         self._data = data
         self._datasets = datasets
         self._budget = find_budget(data, datasets)
 
-        self._entries = read_entries(self._path)
-        self._restore = read_record(directory)
+        self._entries: dict[Digest, LedgerEntry] = {}
         self._paths: PathRecord = {}
         self._studies_on_files: set[Digest] = set()
-        record_paths(directory, data, self._entries, datasets)
+        self._is_locked = False
+        with self.locked():
+            record_paths(directory, data, self._entries, datasets)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Lock the directory, and read what other processes have written. Blocks may be nested. Raises StateError."""
+        if self._is_locked:
+            yield
+            return
+
+        with lock_ledgers(self._directory):
+            self._read()
+            self._is_locked = True
+            try:
+                yield
+            finally:
+                self._is_locked = False
+
+    def _read(self) -> None:
+        """Read the files. A file that was reverted or removed meanwhile lowers no entry."""
+        self._restore = read_record(self._directory)
+        for study, stored in read_entries(self._path).items():
+            known = self._entries.get(study)
+            if known is None or stored.covers(known):
+                self._entries[study] = stored
 
     @property
     def budget(self) -> Budget | None:
@@ -80,23 +104,25 @@ class Ledger:
 
     def put(self, study: Digest, entry: LedgerEntry) -> None:
         """Write an entry durably. Call this before releasing the result that it pays for. Raises StateError."""
-        if study not in self._entries:
-            record_paths(self._directory, self._data, [study], self._datasets)
-            record_inherited_studies(self._directory, self._datasets)
+        with self.locked():
+            if study not in self._entries:
+                record_paths(self._directory, self._data, [study], self._datasets)
+                record_inherited_studies(self._directory, self._datasets)
 
-        entries = {**self._entries, study: entry}
-        write_atomically(self._path, encode_entries(entries))
-        self._entries = entries
+            entries = {**self._entries, study: entry}
+            write_atomically(self._path, encode_entries(entries))
+            self._entries = entries
 
     def compare_with_cluster(self, studies: Sequence[RecordedStudy]) -> None:
         """Charge the spending that the cluster has recorded but the site's ledgers lack. Raises StateError."""
-        prepare_directory(self._directory)
-        charged = charge_shortfall(self._directory, studies)
-        self._restore = read_record(self._directory)
+        with self.locked():
+            charged = charge_shortfall(self._directory, studies)
+            self._restore = read_record(self._directory)
+            for data, _ in charged:
+                record_paths(self._directory, data, self._restore.exhausted[data], self._datasets)
+                record_inherited_studies(self._directory, self._datasets)
 
         for data, name in charged:
-            record_paths(self._directory, data, self._restore.exhausted[data], self._datasets)
-            record_inherited_studies(self._directory, self._datasets)
             log.warning(
                 "the privacy ledger of the data %s is behind the cluster's record, as after a reverted or lost disk: "
                 "the study %s counts with its entire budget",
@@ -297,16 +323,24 @@ class PrivacyAccount:
         self._study = study
         self._round: Round | None = None
 
-        ledger.require_current(study)
-        entry = ledger.get(study.digest)
-        if entry is None:
-            entry = self._new_entry(train_size, validation_size)
-            if violation := ledger.limit_violation(study.digest, entry):
-                raise PrivacyError(violation)
-            ledger.put(study.digest, entry)
+        with ledger.locked():
+            ledger.require_current(study)
+            entry = ledger.get(study.digest)
+            if entry is None:
+                entry = self._new_entry(train_size, validation_size)
+                if violation := ledger.limit_violation(study.digest, entry):
+                    raise PrivacyError(violation)
+                ledger.put(study.digest, entry)
 
         self._entry = entry
         self.plan: PrivacyPlan = entry.spent.plan
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Lock the ledgers, and continue from what any other process has charged to this account."""
+        with self._ledger.locked():
+            self._entry = self._ledger.get(self._study.digest) or self._entry
+            yield
 
     def _new_entry(self, train_size: int, validation_size: int) -> LedgerEntry:
         """Add noise to the exact sizes, and return an unused entry with a plan for the noisy sizes."""
@@ -338,16 +372,17 @@ class PrivacyAccount:
 
         Raises PrivacyError if the study can't continue at this site, and StateError.
         """
-        self._ledger.compare_with_cluster(recorded)
-        self._ledger.require_current(self._study)
+        with self._locked():
+            self._ledger.compare_with_cluster(recorded)
+            self._ledger.require_current(self._study)
 
-        # The noisy sizes were paid for before the comparison, and this round is the first to release them.
-        if self._entry.is_unused:
-            if violation := self._ledger.limit_violation(self._study.digest, self._entry):
-                raise PrivacyError(violation)
+            # The noisy sizes were paid for before the comparison, and this round is the first to release them.
+            if self._entry.is_unused:
+                if violation := self._ledger.limit_violation(self._study.digest, self._entry):
+                    raise PrivacyError(violation)
 
-        self._round = max(number, self._entry.last_round or 0)
-        self._save(self._entry)
+            self._round = max(number, self._entry.last_round or 0)
+            self._save(self._entry)
 
     def check_round_budget(self) -> None:
         """Raise PrivacyError if the remaining budget does not cover another round."""
@@ -371,9 +406,18 @@ class PrivacyAccount:
 
         Raises PrivacyError if the remaining budget is insufficient, and StateError.
         """
-        if weights != self._entry.handed_in:
-            entry = self._entry_after_round()
-            self._save(replace(entry, handed_in=weights))
+        with self._locked():
+            if weights != self._entry.handed_in:
+                entry = self._entry_after_round()
+                self._save(replace(entry, handed_in=weights))
+
+    def charge_attempt(self) -> None:
+        """Charge one round before it trains, whether or not its result will ever be released.
+
+        Raises PrivacyError if the remaining budget is insufficient, and StateError.
+        """
+        with self._locked():
+            self._save(self._entry_after_round())
 
     def query(self, key: str, fraction: float, compute: Callable[[], bytes]) -> bytes | None:
         """Return the cached result of a noisy query, or compute it and charge a fraction of the budget.
@@ -384,24 +428,26 @@ class PrivacyAccount:
         if cached is not None:
             return cached
 
-        entry = self._entry.with_charge(fraction=fraction)
-        if entry is None:
+        if self._entry.with_charge(fraction=fraction) is None:
             return None
-        result = compute()
-        if self._ledger.limit_violation(self._study.digest, entry):
-            return None
+        result = compute()  # may take long, so the ledgers are not locked yet
 
-        answers = {**entry.answers, key: result}
-        self._save(replace(entry, answers=answers))
+        with self._locked():
+            entry = self._entry.with_charge(fraction=fraction)
+            if entry is None or self._ledger.limit_violation(self._study.digest, entry):
+                return None
+            answers = {**entry.answers, key: result}
+            self._save(replace(entry, answers=answers))
         return result
 
     def _entry_after_round(self) -> LedgerEntry:
         """Return the entry with one more round charged, without saving it. Raises PrivacyError."""
         entry = self._entry.with_charge(rounds=1)
         if entry is None:
+            outcome = "trained or interrupted" if self._study.is_private_script else "trained"
             raise PrivacyError(
                 f"the study {self._study.name} has spent its privacy budget here: all {self.plan.rounds} rounds are "
-                "trained; to continue, start another study"
+                f"{outcome}; to continue, start another study"
             )
         if violation := self._ledger.limit_violation(self._study.digest, entry):
             raise PrivacyError(violation)

@@ -27,6 +27,7 @@ from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL, find_descend
 from appliance.trainer.programs.echo import Echo
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
+from appliance.trainer.programs.ledger_channel import Begin, LedgerChannel
 from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
@@ -63,6 +64,7 @@ class Program:
         self._site = site
         self._process: subprocess.Popen[bytes] | None = None
         self._log: OutputLog | None = None
+        self._ledger: LedgerChannel | None = None
         self._directory = ScratchDirectory(bundle, study.task, site.code_dir, parent)
         self._code = self._directory.code
         self._pinned_copy = pinned_copy_path(parent, study)
@@ -73,10 +75,11 @@ class Program:
         """The ID of the subreaper from which all of the program's processes descend, once it has started."""
         return None if self._process is None else self._process.pid
 
-    def start_training(self, workspace: Path, socket: Path, echo: Echo | None) -> None:
+    def start_training(self, workspace: Path, socket: Path, echo: Echo | None, begin: Begin | None = None) -> None:
         """Start the program that does the study's work. Its output goes to a log in ``workspace``, and to ``echo``.
 
-        With None for ``echo``, the program reads and writes this process's terminal instead.
+        With None for ``echo``, the program reads and writes this process's terminal instead. ``begin`` answers
+        a private script's requests to the ledger; without it, the script can only create an initial model.
         """
         task = self.study.task
         for warning in self._site.node_config_warnings(task):
@@ -91,6 +94,11 @@ class Program:
                 script_arguments = [self.study.name]
             arguments = [task.options["script"], *script_arguments]
             python = ""
+
+        if self.study.is_private_script:
+            with state_errors("start a program in", workspace):
+                self._ledger = LedgerChannel(begin, bootstrap.wait_marker(self.scratch))
+            self.variables.update(self._ledger.variables)
 
         if echo is None:
             self.start(arguments, workspace, socket, STDERR, python=python, stdin=STDIN)
@@ -126,6 +134,7 @@ class Program:
         self._link_packages()
 
         uses_terminal = stdin == STDIN
+        inherited = [] if self._ledger is None else [self._ledger.script_end.fileno()]
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
@@ -138,6 +147,7 @@ class Program:
                 stdin=stdin,
                 stdout=output,
                 stderr=output,
+                pass_fds=inherited,
                 # Job control would stop a background group of this session as soon as it reads the terminal.
                 start_new_session=uses_terminal,
                 process_group=None if uses_terminal else 0,
@@ -194,6 +204,11 @@ class Program:
         """Add the files that the program has written into its code directory to its workspace."""
         self._directory.save_output()
 
+    def close_ledger(self) -> None:
+        """Allow a private script no further round."""
+        if self._ledger is not None:
+            self._ledger.close()
+
     def close(self) -> None:
         """End the program with all of its descendants, save its output, and remove ``scratch``."""
         if self._process is not None:
@@ -202,6 +217,7 @@ class Program:
             self.wait(TERMINATION_TIMEOUT_S)
             self._signal_group(self._process.pid, signal.SIGKILL)  # in case the subreaper itself was killed
         self._process = None
+        self.close_ledger()
         if self._log is not None:
             self._log.drain()
         self._directory.close()

@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import logging
 import math
+import os
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
+from appliance.site.connection import AUXILIARY_VARIABLE
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, SiteInfo, WorkOrder
 from appliance.task_types.registry import task_type
 from appliance.trainer.flower.exchange_files import server_folder
@@ -28,11 +30,13 @@ from appliance.trainer.flower.outcome import describe_outcome
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
+from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.hangs import HangWatch
+from appliance.trainer.programs.ledger_channel import Begin
 from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.own_model import OwnModel
 from appliance.trainer.programs.package_versions import add_remedy
@@ -144,7 +148,7 @@ class ProgramRunner:
                 before_start = info_decoder.decode(site.ask("GET", "/v1/site"))
                 program, bundle = self._prepare(site, study)
                 data.report_packages(site, program.package_versions)
-            with self._running(program, own, fcntl.LOCK_SH):
+            with self._running(program, own, fcntl.LOCK_SH, self._find_ledger(study)):
                 hangs = HangWatch(program, workspace / LOG_FILE, before_start, self._hung_work, system_clock())
                 status = self._wait(site, order, program, data, hangs)
                 own.collect(program)
@@ -152,6 +156,7 @@ class ProgramRunner:
                     self._hung_work = hangs.restarted_work
                     program.kill()
                 elif status is _Outcome.OUTLASTS_STUDY:
+                    program.close_ledger()
                     self._hand_over(site, study)
                     problem = finish_script(site, program, self.approvals, own, hangs)
                 elif status is _Outcome.UNNEEDED:
@@ -209,15 +214,21 @@ class ProgramRunner:
             self._report_end(site, own, problem, gives_up=has_failed and is_last_attempt)
         return has_failed
 
+    def _find_ledger(self, study: Study) -> Begin | None:
+        """Return what answers a private script's requests. The auxiliary process only creates initial models."""
+        if os.environ.get(AUXILIARY_VARIABLE):
+            return None
+        return ScriptAccount(self.directory / "privacy", study, self.read_datasets).begin
+
     @contextlib.contextmanager
-    def _running(self, program: Program, own: OwnModel, lock: int) -> Iterator[None]:
+    def _running(self, program: Program, own: OwnModel, lock: int, begin: Begin | None = None) -> Iterator[None]:
         study = program.study
         workspace = workspace_path(self.directory, study)
         with own.locked(lock), contextlib.closing(program):
             log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
             echo = LineEcho(self.output_label) if self.output_label else RawEcho()
             was_interrupted = bool(own.find_interruption())
-            program.start_training(workspace, self.socket, echo)
+            program.start_training(workspace, self.socket, echo, begin)
             try:
                 yield
             finally:
