@@ -175,7 +175,7 @@ def _privacy_gauges(studies: Sequence[StudyView], *, with_caveat: bool) -> Itera
 
     caveat = ""
     if with_caveat:
-        caveat = f"; {AS_REPORTED} where p2pfl_epsilon_unverified is 1"
+        caveat = f"; {AS_REPORTED}, or resting on an approved script, where p2pfl_epsilon_unverified is 1"
 
     spent = {study.name: study.epsilon for study in studies if study.epsilon is not None}
     spent_help = "Largest part of the study's own privacy budget that any site has spent, or its program has reported"
