@@ -30,6 +30,7 @@ __all__ = [
     "read_features",
     "read_images",
     "together",
+    "train_private",
 ]
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from appliance.site.client import RoundOverError, Site, Work, WorkHeldError
     from appliance.site.pytorch.federated_range import federate
     from appliance.site.pytorch.federated_trainer import federate_trainer
+    from appliance.site.pytorch.private_call import train_private
     from appliance.trainer.datasets import load
     from appliance.trainer.images.dataset import read_images
     from appliance.trainer.tabular.exported_features import read_features
@@ -72,6 +74,7 @@ else:
         "read_features": "appliance.trainer.tabular.exported_features",
         "read_images": "appliance.trainer.images.dataset",
         "together": "appliance.analysis.interface",
+        "train_private": "appliance.site.pytorch.private_call",
     }
 
     def __getattr__(name):

@@ -44,6 +44,8 @@ class ScriptArguments:
 class FederatedLoop:
     """With several processes, all of them run the loop, and only rank 0 talks to the node."""
 
+    _site_type = Site
+
     def __init__(
         self,
         model: nn.Module,
@@ -184,7 +186,7 @@ class FederatedLoop:
         self._ranks.broadcast(None, Round)
 
     def _works(self, membership: Membership) -> Iterator[Work]:
-        with Site(membership.socket) as self._site:
+        with self._site_type(membership.socket) as self._site:
             works = self._site.work(
                 membership.study,
                 initial=self._module.state_dict(),
@@ -194,12 +196,21 @@ class FederatedLoop:
                 until_finished=True,
             )
             for work in works:
-                _reject_privacy_budget(work)
+                self._check_work(work)
                 self._work = work
                 yield work
 
         if self._work is None:
             raise OperatorError(f"the study {membership.study} has ended without work that this script could do")
+
+    def _check_work(self, work: Work) -> None:
+        if work.study["privacy"]["epsilon"] is not None:
+            problem = (
+                "the study has privacy.epsilon without privacy.mechanism, so nothing would add noise; train with "
+                "train_private in the loop of federate, and write the study with study new NAME SCRIPT --epsilon E"
+            )
+            work.fail(problem)
+            raise OperatorError(problem)
 
     def _compare_scripts(self, starting: ScriptMetadata) -> None:
         """Name the differences to the starting site that don't stop this site."""
@@ -432,13 +443,3 @@ def _digest_same(same: Mapping[str, Any] | None) -> dict[str, str]:
     if not isinstance(same, Mapping | None):
         raise OperatorError('same must name its values, as in same={"classes": train_set.classes}')
     return {str(key): digest_value(f"same[{key!r}]", value) for key, value in (same or {}).items()}
-
-
-def _reject_privacy_budget(work: Work) -> None:
-    if work.study["privacy"]["epsilon"] is not None:
-        problem = (
-            "the study has privacy.epsilon, but federate adds no noise, and restores random generators that noise may "
-            "come from; use a Task, to which the trainer applies DP-SGD"
-        )
-        work.fail(problem)
-        raise OperatorError(problem)

@@ -9,10 +9,12 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
+from appliance.site.private_rounds import is_private_process
 from appliance.site.pytorch.evaluation import Evaluate
 from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
 from appliance.site.pytorch.membership import find_membership
 from appliance.site.pytorch.notices import Notices
+from appliance.site.pytorch.private_loop import PrivateLoop
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule, StepSchedule
 
 
@@ -38,7 +40,8 @@ def federate(
 
     In a study, each round loads and evaluates the global model, yields its epochs or steps, and submits the weights.
     After the loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after
-    each epoch, or after each twentieth of the steps.
+    each epoch, or after each twentieth of the steps. In a private study, the body must train with ``train_private``,
+    and the metrics stay at the site.
 
     Args:
         evaluate: returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``. Without it,
@@ -57,7 +60,12 @@ def federate(
     Raises OperatorError.
     """
     arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
-    loop = FederatedLoop(model, evaluate, arguments, _choose_schedule(epochs, steps, personal_epochs), Notices())
+    schedule = _choose_schedule(epochs, steps, personal_epochs)
+    loop: FederatedLoop
+    if is_private_process():
+        loop = PrivateLoop(model, evaluate, arguments, schedule)
+    else:
+        loop = FederatedLoop(model, evaluate, arguments, schedule, Notices())
 
     membership = find_membership(site, study)
     if membership is None:

@@ -8,10 +8,12 @@ from typing import Any
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
+from appliance.site.private_rounds import is_private_process
 from appliance.site.pytorch.federated_loop import ScriptArguments
 from appliance.site.pytorch.hugging_face_callback import HuggingFaceHooks
 from appliance.site.pytorch.lightning_callback import LightningHooks
 from appliance.site.pytorch.membership import find_membership
+from appliance.site.pytorch.private_rules import refuse
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
 
 LOWEST_VERSIONS = {"lightning": "2.1", "pytorch_lightning": "2.1", "transformers": "4.49"}
@@ -55,6 +57,9 @@ def federate_trainer(
     library = next((name for name in LOWEST_VERSIONS if name in packages), None)
     if library is None:
         raise OperatorError(f"{type(trainer).__name__} is no Trainer of Lightning or Hugging Face; use federate")
+
+    if is_private_process():
+        raise refuse("federate_trainer", "a Trainer adds no noise", "call train_private in the loop of federate")
 
     membership = find_membership(site, study)
     if membership is None:

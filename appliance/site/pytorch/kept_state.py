@@ -185,8 +185,10 @@ def saved_rounds(directory: Path) -> set[int]:
 def forked_random_state(*, has_cuda: bool = True) -> Iterator[None]:
     """Undo the block's draws from the global generators."""
     state = random_state(has_cuda=has_cuda)
-    yield
-    set_random_state(state)
+    try:
+        yield
+    finally:
+        set_random_state(state)
 
 
 def random_state(*, has_cuda: bool = True) -> dict[str, Any]:

@@ -35,7 +35,7 @@ class ScriptModule:
         """Raises OperatorError."""
         if not isinstance(module, nn.Module):
             raise OperatorError(f"federate needs a torch.nn.Module, and got a {type(module).__name__}")
-        self._module = _unwrap(module)
+        self._module = unwrap(module)
         self._patterns = as_list(local)
         self.declared_keys = _select_keys(self._module, self._patterns)
         self.local_entries = tuple(each if isinstance(each, str) else each.__name__ for each in self._patterns)
@@ -56,6 +56,11 @@ class ScriptModule:
                 self.statistics.append(name)
             else:
                 self.frozen[name] = tensor
+
+    @property
+    def root(self) -> nn.Module:
+        """The script's module without its wrappers."""
+        return self._module
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the parameters and buffers of the state dict, except those that stay at the site."""
@@ -156,7 +161,7 @@ class LocalTensors:
     """The tensors that a script has named in ``local``, as an object to keep."""
 
     def __init__(self, script_module: ScriptModule) -> None:
-        self._module = script_module._module
+        self._module = script_module.root
         self._keys = script_module.declared_keys
 
     def state_dict(self) -> dict[str, Tensor]:
@@ -196,7 +201,7 @@ def _select_keys(root: nn.Module, patterns: LayerPatterns) -> set[str]:
     return {key for key, value in state.items() if id(value) in selected}
 
 
-def _unwrap(module: nn.Module) -> nn.Module:
+def unwrap(module: nn.Module) -> nn.Module:
     while True:
         if isinstance(module, nn.DataParallel | DistributedDataParallel):
             module = module.module

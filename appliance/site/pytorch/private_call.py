@@ -1,0 +1,116 @@
+"""``train_private``, which replaces the loop over batches in a PyTorch script."""
+
+import functools
+import logging
+from collections.abc import Callable
+from numbers import Integral
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from appliance.common.errors import OperatorError
+from appliance.dp_sgd.epoch import EpochPlan, Omissions, train_epoch
+from appliance.site.private_rounds import is_private_process
+from appliance.site.pytorch import private_rules
+from appliance.site.pytorch.notices import Notices, is_simulated, print_line
+from appliance.site.pytorch.private_round import PrivateRound
+from appliance.site.pytorch.script_module import unwrap
+
+LossFunction = Callable[[Any, Any], Tensor]
+
+_OMISSIONS = "train_private omits samples that can't be read, or have no finite gradient"
+
+log = logging.getLogger(__name__)
+
+
+def train_private(
+    model: nn.Module, optimizer: Optimizer, train_set: Any, loss_fn: LossFunction, *, batch_size: int
+) -> None:
+    """Train one epoch with DP-SGD. Call it once for each epoch that ``federate`` yields.
+
+        for epoch in federate(model, evaluate, train_samples=900, val_samples=100, keep=[optimizer], epochs=10):
+            train_private(model, optimizer, train_set, nn.functional.cross_entropy, batch_size=64)
+
+    In a study with ``privacy.epsilon``, the site's ledger sets the noise. Anywhere else, the call clips each sample's
+    gradient, and adds no noise. It returns nothing, because a training loss would not be private.
+
+    Args:
+        train_set: ``train_set[i]`` is one sample's ``(inputs, target)``.
+        loss_fn: is called as ``loss_fn(model(inputs), target)``, on a batch of one sample.
+        batch_size: the mean size of a batch. In a private study, it must equal ``training.batch_size``.
+
+    Raises OperatorError.
+    """
+    attempt = PrivateRound.current
+    if attempt is not None:
+        with attempt.call():
+            network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
+            attempt.check_arguments(network, optimizer, len(train_set), batch_size)
+            omissions = train_epoch(network, optimizer, train_set, loss_fn, attempt.plan)
+            if is_simulated():  # on a node, crafted weights could make all samples fail but one
+                _require_gradients(omissions)
+            _add_notices(attempt.notices, train_set, omissions)
+        return
+
+    if is_private_process():
+        raise OperatorError(
+            "in a private study, train_private runs only in the loop of federate, which charges the site's ledger; "
+            "remove the call before or after the loop"
+        )
+    network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
+    _announce_no_noise()
+
+    rows = max(1, len(train_set))
+    plan = EpochPlan(steps=max(1, round(rows / batch_size)), rate=min(1.0, batch_size / rows), rows=rows, noise=0.0)
+    omissions = train_epoch(network, optimizer, train_set, loss_fn, plan)
+    _require_gradients(omissions)
+    if omissions.omitted:
+        log.warning("%s", _OMISSIONS, exc_info=omissions.first_error)
+
+
+def _check_arguments(
+    model: nn.Module, optimizer: Optimizer, train_set: Any, loss_fn: LossFunction, batch_size: int
+) -> nn.Module:
+    """Return the model without its wrappers. A run alone has the same rules, so that the author learns them early."""
+    if not isinstance(model, nn.Module):
+        raise OperatorError(f"train_private needs a torch.nn.Module, and got a {type(model).__name__}")
+    if not isinstance(batch_size, Integral) or batch_size < 1:
+        raise OperatorError(f"batch_size is {batch_size!r}: give a whole number of samples, at least 1")
+
+    network = unwrap(model)
+    private_rules.check_single_process()
+    private_rules.check_model(network)
+    private_rules.check_optimizer(optimizer, network)
+    private_rules.check_loss(loss_fn, network)
+    private_rules.check_dataset(train_set)
+    return network
+
+
+def _require_gradients(omissions: Omissions) -> None:
+    if not omissions.omitted or omissions.used:
+        return
+
+    error = omissions.first_error
+    cause = "none is finite" if error is None else f"{type(error).__name__}: {error}"
+    raise OperatorError(
+        f"no sample has given a gradient ({cause}); train_set[i] must be (inputs, target), and "
+        "loss_fn(model(inputs), target) must be one finite number for a batch of one sample"
+    ) from error
+
+
+def _add_notices(notices: Notices, train_set: Any, omissions: Omissions) -> None:
+    if omissions.omitted:
+        log.warning("%s", _OMISSIONS, exc_info=omissions.first_error)
+        notices.add("omitted-samples", f"{_OMISSIONS}. The script's log has the first error")
+    if private_rules.has_subset(train_set):
+        notices.add(
+            "subset",
+            "the training set is a Subset. If it comes from random_split, one more row moves other rows between the "
+            "sets, which the guarantee does not cover. Choose each row's set from that row alone, as by its ID's hash",
+        )
+
+
+@functools.cache
+def _announce_no_noise() -> None:
+    print_line("train_private clips the gradients, but adds no noise: this run is not in a study with privacy.epsilon.")

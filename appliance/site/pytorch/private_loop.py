@@ -1,0 +1,179 @@
+"""The loop of ``federate`` in a study with ``privacy.mechanism = "dp-sgd"``."""
+
+import contextlib
+import logging
+from collections.abc import Iterator
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from appliance.common.errors import OperatorError, PrivacyError
+from appliance.protocol.model_metadata import FINAL_EVALUATION
+from appliance.site import private_rounds
+from appliance.site.private_rounds import Grant, PrivateSite
+from appliance.site.pytorch import private_rules
+from appliance.site.pytorch.evaluation import Evaluate, Evaluation
+from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
+from appliance.site.pytorch.kept_state import KeptStateStore
+from appliance.site.pytorch.membership import Membership, Round
+from appliance.site.pytorch.notices import Notices, is_simulated, print_line
+from appliance.site.pytorch.private_round import PrivateRound
+from appliance.site.pytorch.private_rules import refuse
+from appliance.site.pytorch.schedules import Schedule
+from appliance.site.work import Work
+from appliance.tensors.module_snapshot import ModuleSnapshot
+
+log = logging.getLogger(__name__)
+
+
+class PrivateLoop(FederatedLoop):
+    """Submits only what ``train_private`` has trained, with the noisy size and the epsilon of the site's ledger."""
+
+    _site_type = PrivateSite
+
+    def __init__(
+        self, model: nn.Module, evaluate: Evaluate | None, arguments: ScriptArguments, schedule: Schedule
+    ) -> None:
+        """Raises OperatorError, so that a refused script does not even send an initial model."""
+        private_rounds.require_ledger()
+        private_rules.check_single_process()
+        _check_arguments(arguments, schedule)
+        if isinstance(model, nn.Module):  # a lazy module would fail below, with another cause
+            private_rules.check_model(model)
+        super().__init__(model, evaluate, arguments, schedule, Notices())
+
+        root = self._module.root
+        private_rules.check_kept(arguments.keep)
+        self._optimizers = [each for each in arguments.keep if isinstance(each, Optimizer)]
+        if not self._optimizers:
+            raise OperatorError("a private study needs the optimizer in keep; pass keep=[optimizer] to federate")
+        for optimizer in self._optimizers:
+            private_rules.check_optimizer(optimizer, root)
+        private_rules.check_untrained(root)
+        self._has_evaluated = False
+
+    def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:  # noqa: ARG002 - no steps
+        store = None
+        for round_ in self._rounds(membership):
+            work = self._work
+            assert work is not None, "this is rank 0"  # noqa: S101 - otherwise a bug
+            store = KeptStateStore(membership.state_directory(round_, self._ranks), self._kept)
+            self._restore_state(store, round_)
+            self.load_global_model()
+            self._send_notices()
+
+            if round_.trains:
+                yield from self._train_privately(store, round_, work)
+            elif not work._defines_metrics:  # ``Site.work`` submits the initial model itself
+                self._submit_size(work)
+
+        self.load_global_model()
+        if store is not None:
+            store.remove_all()
+
+    def _check_work(self, work: Work) -> None:
+        """Accept all work: a process with a ledger gets only that of its own study."""
+
+    def _submit_size(self, work: Work) -> None:
+        if grant := self._begin(work):
+            private_rounds.submit(work, grant, {})
+        if work.kind == FINAL_EVALUATION:  # afterwards, so that neither its time nor a crash delays the answer
+            self._evaluate_locally(work, "the final model")
+
+    def _train_privately(self, store: KeptStateStore, round_: Round, work: Work) -> Iterator[int]:
+        self._evaluate_locally(work, f"the global model before round {round_.number}")
+        if self._must_end(0.0):
+            return
+        grant = self._begin(work)
+        if grant is None:
+            return
+
+        attempt = PrivateRound(
+            self._module,
+            self._optimizers,
+            grant,
+            self._notices,
+            epochs=round_.epochs,
+            batch_size=work.study["training"]["batch_size"],
+            train_samples=self._train_samples,
+        )
+        epochs = self._schedule.of_round(round_)
+        for done, epoch in enumerate(epochs):
+            if done and self._must_end(done / len(epochs)):
+                return
+            with attempt.epoch():
+                yield epoch
+            self._module.root.zero_grad()  # those of the script's own ``backward`` have no noise, and must not be kept
+
+        # Saved first, because the node does not ask again for a round whose update it has.
+        store.save(round_.number)
+        self._send_notices()
+        try:
+            private_rounds.submit(work, grant, self._module.state_dict())
+        except OperatorError:  # such as NaN weights, with which the optimizer's state would spoil all later rounds
+            store.remove(round_.number)
+            raise
+        self._state_round = round_.number
+
+    def _begin(self, work: Work) -> Grant | None:
+        """Fail the work and return None if the ledger refuses. An exit would only make the trainer start the script."""
+        try:
+            return private_rounds.begin(work, self._train_samples)
+        except PrivacyError as error:
+            work.fail(str(error), "privacy")
+        except OperatorError as error:
+            work.fail(str(error))
+        return None
+
+    def _evaluate_locally(self, work: Work, title: str) -> None:
+        """Show the metrics at this site. A failure must not show elsewhere, since crafted weights can cause one."""
+        is_trial = is_simulated() and not self._has_evaluated
+        self._has_evaluated = True
+
+        evaluation = Evaluation()
+        with self._undoing_changes():
+            try:
+                evaluation = self._evaluator.run()
+            except (Exception, SystemExit) as error:  # a script may raise anything
+                if is_trial:
+                    raise
+                log.warning("evaluate has failed", exc_info=True)
+                self._notices.add(
+                    "evaluate-failed",
+                    f"evaluate has failed with {type(error).__name__}, so this site lacks its own metrics of {title}. "
+                    "Training continues; see the script's log",
+                )
+
+        if evaluation.metrics:
+            print_line(f"{title}, at this site only: {evaluation}")
+        self._send_notices()
+
+    @contextlib.contextmanager
+    def _undoing_changes(self) -> Iterator[None]:
+        """Undo the block's changes to whatever training uses. A refusal would reveal that there was one."""
+        root = self._module.root
+        snapshot = ModuleSnapshot(root)
+        trainable = [(parameter, parameter.requires_grad) for parameter in root.parameters()]
+        kept = b"".join(self._kept.encode())
+        try:
+            with torch.set_grad_enabled(torch.is_grad_enabled()):
+                yield
+        finally:
+            snapshot.restore()
+            for parameter, requires_grad in trainable:
+                parameter.requires_grad_(requires_grad)
+            self._kept.load(self._kept.decode(memoryview(kept)))
+            root.zero_grad()
+
+
+def _check_arguments(arguments: ScriptArguments, schedule: Schedule) -> None:
+    script = schedule.describe()
+    if script.counts_steps:
+        raise refuse("steps=", "their number may reveal the number of rows", "count epochs")
+    if script.personal_epochs:
+        raise refuse("personal_epochs", "no budget covers them", "fine-tune the exported model at the site instead")
+    if arguments.local:
+        raise refuse("local=", "the guarantee covers one model that all sites share", "share all layers")
+    if arguments.same:
+        raise refuse("same=", "all members would get a hash of values from the data", "write them into the script")

@@ -1,0 +1,138 @@
+"""One charged attempt at a round of a private study: what ``train_private`` may do, and what may be submitted."""
+
+import contextlib
+import hashlib
+from collections.abc import Iterator, Sequence
+from typing import ClassVar, NoReturn
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from appliance.common.errors import OperatorError
+from appliance.dp_sgd.epoch import EpochPlan
+from appliance.site.private_rounds import Grant
+from appliance.site.pytorch.notices import Notices, format_names
+from appliance.site.pytorch.script_module import ScriptModule
+
+
+class PrivateRound:
+    """Allows one call of ``train_private`` in each epoch. Methods raise OperatorError.
+
+    Any error voids the round, also if the script catches it.
+
+    Attributes:
+        current: the round whose epoch the script's loop is in; None outside the loop's body.
+        plan: what the grant allows for one call.
+    """
+
+    current: ClassVar["PrivateRound | None"] = None
+
+    def __init__(
+        self,
+        module: ScriptModule,
+        optimizers: Sequence[Optimizer],
+        grant: Grant,
+        notices: Notices,
+        *,
+        epochs: int,
+        batch_size: int,
+        train_samples: int,
+    ) -> None:
+        """The model must be the round's global model."""
+        self.notices = notices
+        self.plan = EpochPlan(steps=grant.steps // epochs, rate=grant.rate, rows=grant.rows, noise=grant.noise)
+        self._module = module
+        self._optimizers = optimizers
+        self._batch_size = batch_size
+        self._train_samples = train_samples
+        self._expected = self._digest_tensors()
+        self._calls = 0
+        self._is_in_call = False
+        self._problem = ""
+
+    @contextlib.contextmanager
+    def epoch(self) -> Iterator[None]:
+        """Let the block call ``train_private``, and verify that it has trained in no other way."""
+        self._calls = 0
+        with contextlib.ExitStack() as hooks:
+            for optimizer in self._optimizers:
+                hooks.enter_context(optimizer.register_step_pre_hook(self._on_step))
+                hooks.enter_context(optimizer.register_load_state_dict_pre_hook(self._on_load))
+            PrivateRound.current = self
+            try:
+                yield
+            finally:
+                PrivateRound.current = None
+
+        if self._is_in_call:
+            self._void("the loop has continued while train_private still ran; call it in the loop's own thread")
+        self.require_intact()
+        if not self._calls:
+            self._void("the loop's body has not called train_private; in a private study, call it once in each epoch")
+
+    @contextlib.contextmanager
+    def call(self) -> Iterator[None]:
+        """Count the block as the epoch's call, and accept its changes to the model."""
+        self._calls += 1
+        if self._calls > 1:
+            self._void("the loop's body calls train_private twice, and the budget covers one call in each epoch")
+        self.require_intact()
+
+        self._is_in_call = True
+        try:
+            yield
+        except BaseException as error:
+            self._problem = self._problem or f"train_private has failed with {type(error).__name__}: {error}"
+            raise
+        finally:
+            self._is_in_call = False
+        self._expected = self._digest_tensors()
+
+    def check_arguments(self, model: nn.Module, optimizer: Optimizer, samples: int, batch_size: int) -> None:
+        if model is not self._module.root:
+            raise OperatorError("train_private has got another model than federate; pass the same one to both")
+        if not any(optimizer is kept for kept in self._optimizers):
+            raise OperatorError("the optimizer of train_private is not in keep; pass keep=[optimizer] to federate")
+        if samples != self._train_samples:
+            raise OperatorError("train_samples differs from the training set's length; pass len(train_set) to federate")
+        if batch_size != self._batch_size:
+            raise OperatorError(
+                f"train_private has batch_size={batch_size}, and the study's budget is planned for {self._batch_size}; "
+                f"set training.batch_size = {batch_size} in the study, or give --batch-size {batch_size} to study new "
+                "or simulate. The number must not depend on the data"
+            )
+
+    def require_intact(self) -> None:
+        """Verify that the model is what the latest call has left, or the global model before the first call."""
+        if self._problem:
+            raise OperatorError(f"the round sends nothing: {self._problem}")
+
+        present = self._digest_tensors()
+        names = sorted(present.keys() | self._expected.keys())
+        if changed := [name for name in names if present.get(name) != self._expected.get(name)]:
+            self._void(
+                f"the script has changed {format_names(changed)} outside train_private, so the round sends nothing; "
+                "in a private study, only that call may change the model's tensors, and none may be frozen or unfrozen"
+            )
+
+    def _on_step(self, *_: object) -> None:
+        if not self._is_in_call:
+            self._void("the optimizer steps outside train_private, with gradients that have no noise; remove that step")
+
+    def _on_load(self, *_: object) -> None:
+        self._void("the loop's body loads a state into the optimizer; remove that, since federate restores it itself")
+
+    def _void(self, problem: str) -> NoReturn:
+        self._problem = self._problem or problem
+        raise OperatorError(problem)
+
+    def _digest_tensors(self) -> dict[str, tuple[object, ...]]:
+        return {name: _digest(tensor) for name, tensor in self._module.tensors().items()}
+
+
+def _digest(tensor: Tensor) -> tuple[object, ...]:
+    """Return a value that differs if any bit does. A copy would double the memory of a large frozen model."""
+    elements = tensor.detach().to_dense().cpu().contiguous().reshape(-1)
+    content = hashlib.sha256(elements.view(torch.uint8).numpy().data).digest()
+    return tensor.shape, tensor.dtype, tensor.requires_grad, content
