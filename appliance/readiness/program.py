@@ -17,6 +17,7 @@ from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
+from appliance.consent.privacy_limit import find_budget
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts
 from appliance.federation.secagg.encoding import incompressible_bytes
@@ -30,6 +31,7 @@ from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, 
 from appliance.protocol.study import Study
 from appliance.readiness.initial_tensors import report_initial_tensors
 from appliance.readiness.participation import find_exclusion
+from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
 from appliance.study_setup.base_model import BaseModel
@@ -78,7 +80,7 @@ def dry_run_program(
             began_at = system_clock()
             update = site.execute(train_order, model)
             slow_warning = slow_round_warning(study.rounds, system_clock() - began_at, site.without_advance_s)
-            before = local_counts(train_order, update.result).metrics()
+            before = update.local_metrics or local_counts(train_order, update.result).metrics()
 
         weights = model
         if update is not None:  # like a global model, it needs the description, which names the tied tensors
@@ -87,7 +89,7 @@ def dry_run_program(
         evaluation = site.execute(order, weights)
         if site.evaluation_failure:
             raise OperatorError(site.evaluation_failure)
-        metrics = local_counts(order, evaluation.result).metrics()
+        metrics = evaluation.local_metrics or local_counts(order, evaluation.result).metrics()
 
     samples = evaluation.result.samples if update is None else update.result.samples
     exclusion = find_exclusion(study, config.node, samples)
@@ -106,11 +108,7 @@ def dry_run_program(
     if slow_warning:
         lines.append(format_warning(slow_warning))
 
-    budget = study.privacy.epsilon
-    if update is not None and budget is not None:
-        if is_unaccounted(update.result.epsilon, budget, has_trained=True):
-            warning = unaccounted_warning(update.result.epsilon, budget)
-            lines.append(format_warning(warning))
+    lines += _report_privacy(config, study, update)
 
     warnings = site.settings.node_config_warnings(study.task)
     lines += map(format_warning, warnings)
@@ -122,6 +120,22 @@ def dry_run_program(
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+def _report_privacy(config: Config, study: Study, update: Submission | None) -> list[str]:
+    lines = []
+    if study.is_private_script:
+        lines += report_rows("privacy", ["DP-SGD, on a temporary ledger; the number of samples has noise"])
+        has_budget = find_budget(study.task.data, config.data) is not None
+        if has_budget and (shortage := find_budget_shortage(study, config)):
+            lines.append(format_warning(f"{shortage}."))
+
+    budget = study.privacy.epsilon
+    if update is not None and budget is not None:
+        if is_unaccounted(update.result.epsilon, budget, has_trained=True):
+            warning = unaccounted_warning(update.result.epsilon, budget)
+            lines.append(format_warning(warning))
+    return lines
 
 
 def _choose_metric(study: Study, names: Sequence[str]) -> MetricSpec:

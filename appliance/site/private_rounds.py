@@ -4,6 +4,7 @@ The trainer or command that starts the script owns the ledger. The script inheri
 each request and each reply is a line of JSON.
 """
 
+import contextlib
 import os
 import secrets
 import socket
@@ -13,11 +14,12 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct
 
-from appliance.common.errors import OperatorError, PrivacyError
-from appliance.common.ids import Round
+from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
+from appliance.common.ids import Digest, Round
 from appliance.protocol.model_metadata import TRAINING_ROUND, SampleCount
 from appliance.site.client import Site
 from appliance.site.connection import FailureKind
+from appliance.site.payloads import to_number
 from appliance.site.work import Result, Work
 from appliance.site.work_orders import RecordedStudy, WorkOrder
 
@@ -70,6 +72,14 @@ class Refusal(Struct, frozen=True, tag=True):
 class BeginReply(Struct, frozen=True):
     id: str
     outcome: Grant | Refusal
+
+
+class LocalReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """What ``evaluate`` has returned for a global model. It stays at this site. None stands for NaN and infinity."""
+
+    model: Digest
+    samples: SampleCount
+    metrics: dict[str, float | None]
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
@@ -125,6 +135,17 @@ def submit(work: Work, grant: Grant, weights: Mapping[str, Any]) -> bool:
         weights = {}
     query = {"samples": grant.rows, "epsilon": grant.epsilon, "mechanism": "dp-sgd"}
     return work._send(Result(weights=work._encode(weights), query=query))
+
+
+def report_locally(work: Work, metrics: Mapping[str, Any], samples: int) -> None:
+    """Show the base model's metrics to this site's operator, before or after ``submit``.
+
+    Raises OperatorError if they are invalid, which must not fail the work.
+    """
+    values = {str(name): to_number(name, value) for name, value in metrics.items()}
+    report = LocalReport(model=work.base or "", samples=samples, metrics=values)
+    with contextlib.suppress(NodeGoneError):
+        work._site.ask("PUT", f"/v1/studies/{work.study['name']}/evaluation", msgspec.json.encode(report))
 
 
 def _ask(request: BeginRequest) -> Grant | Refusal:

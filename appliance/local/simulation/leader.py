@@ -27,7 +27,7 @@ from appliance.local.simulation.site import SiteTrainer, Submission
 from appliance.local.simulation.site_group import SiteGroup
 from appliance.node.status.data_checks import fails_elsewhere, find_inverted_auroc, has_two_classes
 from appliance.protocol.data_reports import ValueCounts
-from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
+from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND, Metrics
 from appliance.site.work_orders import WorkOrder
 from appliance.system.temp_files import SpoolFile
 from appliance.task_types.tabular_options import parse_options
@@ -43,6 +43,7 @@ class SimulatedLeader:
 
     Attributes:
         site_counts: each site's statistics of the latest evaluated model, on all of its validation samples.
+        local_metrics: the same for a private script, whose results have no statistics.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class SimulatedLeader:
         self.log = log
         self.events = Events()
         self.site_counts: dict[NodeName, Counts] = {}
+        self.local_metrics: dict[NodeName, Metrics | None] = {}
         self._group = group
         self._sites = sites
         self._behavior = behavior
@@ -176,6 +178,7 @@ class SimulatedLeader:
         return spooled
 
     def _record_submission(self, site: NodeName, order: WorkOrder, submission: Submission) -> None:
+        self.local_metrics[site] = submission.local_metrics
         budget = order.study.privacy.epsilon
         epsilon = submission.result.epsilon
         if budget is not None and is_unaccounted(epsilon, budget, has_trained=order.kind == TRAINING_ROUND):

@@ -24,7 +24,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.model_metadata import FINAL_EVALUATION, Metrics
 from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
@@ -155,6 +155,8 @@ class ProgramSite:
         try:
             self._run_program(assignment)
             result = assignment.wait()
+            if self._study.is_private_script and order.kind == FINAL_EVALUATION:
+                self._wait_for_evaluation()
         except OperatorError:
             if self._program is not None:
                 self._program.wait(FAILURE_EXIT_TIMEOUT_S)
@@ -177,7 +179,25 @@ class ProgramSite:
             may_overlap=assignment.overlap == "unknown",
             notices=self._notices,
             metric_names=assignment.metric_names,
+            local_metrics=self._local_metrics(order),
         )
+
+    def _wait_for_evaluation(self) -> None:
+        """Wait for a private script, which submits first and evaluates afterwards. Raises OperatorError."""
+        program = self._program
+        while program is not None and not self._queue.is_polled:
+            status = self._wait(program)
+            if status:
+                raise OperatorError(f"the program fails: {program.failure()}")
+            if status is not None:
+                return
+
+    def _local_metrics(self, order: WorkOrder) -> Metrics | None:
+        """Return what a private script's ``evaluate`` has given for a work's base model, if anything."""
+        evaluation = self._queue.evaluations.get(self._study.name)
+        if not self._study.is_private_script or evaluation is None or evaluation.model != order.base:
+            return None
+        return evaluation.metrics
 
     @property
     def personalized(self) -> Metrics | None:

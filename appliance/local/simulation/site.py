@@ -10,7 +10,7 @@ from appliance.aggregation.initial_model import describe_initial_model, initial_
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import DataName, NodeName, compute_digest
 from appliance.protocol.data_reports import ValueCounts
-from appliance.protocol.model_metadata import INITIAL_MODEL
+from appliance.protocol.model_metadata import INITIAL_MODEL, Metrics
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import InitialModel, Study
 from appliance.site.work_orders import WorkOrder, WorkResult
@@ -49,6 +49,7 @@ class Submission:
         removed_samples: the number of validation samples that are left out, because they trained the initial model.
         row_notes: see ``SampleHistory.describe_rows``.
         notices, metric_names: see ``Assignment``.
+        local_metrics: a private script's metrics of the base model, which are not in ``result``.
     """
 
     result: WorkResult
@@ -59,6 +60,7 @@ class Submission:
     value_counts: ValueCounts = field(default_factory=dict)
     notices: Mapping[str, str] = field(default_factory=dict)
     metric_names: tuple[str, ...] = ()
+    local_metrics: Metrics | None = None
 
 
 class SiteTrainer(Protocol):

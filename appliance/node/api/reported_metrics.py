@@ -26,6 +26,7 @@ from appliance.protocol.metrics import (
 from appliance.protocol.model_metadata import MAX_METRICS, Gain, MetricName, Metrics, SampleCount
 from appliance.protocol.versioning import MISSING_LABELS_VERSION
 from appliance.site.own_model import PersonalReport
+from appliance.site.private_rounds import LocalReport
 from appliance.site.scores import ScoreReport
 from appliance.site.work_orders import WorkOrder
 
@@ -86,6 +87,14 @@ def convert_personal_report(report: PersonalReport) -> Gain:
     if after is None:
         note = "the personalized model's loss is not a number, so use the global model"
     return Gain(model=report.model, together=before, own=after, why=escape_unprintable(note)[:1000])
+
+
+def convert_local_report(report: LocalReport) -> Metrics:
+    """Return a private script's metrics for this site's status. Raises RemoteError."""
+    metrics = _to_metrics(report.metrics, report.samples)
+    if metrics is None:
+        raise RemoteError("the global model's loss is not a number")
+    return metrics
 
 
 def _to_metrics(reported: Mapping[str, float | None], samples: int) -> Metrics | None:

@@ -192,6 +192,11 @@ class WorkQueue:
         )
 
     @property
+    def is_polled(self) -> bool:
+        """Whether a program is waiting for work. Any thread may ask."""
+        return self._pending_polls > 0
+
+    @property
     def _pending_polls(self) -> int:
         return sum(program.pending_polls for program in set(self._holders.values()))
 
@@ -411,6 +416,8 @@ class WorkQueue:
             return None  # a site's own programs take both kinds of work
 
         order = current.order
+        if order.study.is_private_script and not caller.is_trainer:
+            return None  # only the trainer has the ledger
         if program.study not in {None, order.study.name}:
             return None
         if self._find_other_holder(order.study.name, program.caller):

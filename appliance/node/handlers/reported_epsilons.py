@@ -151,3 +151,13 @@ def require_accounted(order: WorkOrder, epsilon: float, budget: Budget) -> None:
         f"the code of {study.name} reports {cause}; the data has a privacy budget ({budget.key}), so this site does "
         f"not send the update; {remedy}"
     )
+
+
+def require_within_study_budget(order: WorkOrder, epsilon: float) -> None:
+    """Raise UnaccountedError if a private script's result has an epsilon that no ledger can have granted."""
+    limit = order.study.privacy.epsilon or 0.0
+    if is_unaccounted(epsilon, limit, has_trained=True):
+        raise UnaccountedError(
+            f"the script of {order.study.name} reports epsilon {epsilon:.4g}, which the ledger has not granted, so "
+            "this site does not send the update; the script must submit its work only through federate"
+        )

@@ -54,6 +54,6 @@ def local_metrics(state: StudyState, metrics: Metrics) -> tuple[Metrics, Margins
     # Metrics with DP noise have only an accuracy and a loss, so any further value shows that they are exact.
     has_majority_baseline = metrics.usual is not None
     has_custom_metrics = bool(metrics.own)
-    if has_majority_baseline or has_custom_metrics:
+    if has_majority_baseline or has_custom_metrics or state.study.is_private_script:
         return metrics, {}
     return state.with_margins(metrics)

@@ -156,8 +156,7 @@ class ProgramRunner:
                     self._hung_work = hangs.restarted_work
                     program.kill()
                 elif status is _Outcome.OUTLASTS_STUDY:
-                    program.close_ledger()
-                    self._hand_over(site, study)
+                    self._hand_over(site, program)
                     problem = finish_script(site, program, self.approvals, own, hangs)
                 elif status is _Outcome.UNNEEDED:
                     problem = _ENDED_EARLY
@@ -258,10 +257,11 @@ class ProgramRunner:
     def _continues(self, site: Site, study: Study, problem: str) -> bool:
         return problem != STOPPED and fetch_study_state(site, self.approvals, study) is LocalStudyState.FINISHED
 
-    def _hand_over(self, site: Site, study: Study) -> None:
+    def _hand_over(self, site: Site, program: Program) -> None:
         """Leave the site's work and its ServerApps to another process, and only wait for the study's script."""
         defer_termination()
-        report_script(site, study, "finishing")  # first, because it releases the work that the script holds
+        program.close_ledger()
+        report_script(site, program.study, "finishing")  # first, because it releases the work that the script holds
         with self._server_apps_lock:
             self._has_handed_over.set()
             for start_id in list(self._server_apps):
