@@ -1,18 +1,22 @@
-"""The requests that a node submits without an operator: approvals, and the end of an analysis that disagrees."""
+"""The requests that a node submits without an operator: approvals, and the end of a study that can't continue."""
 
 import hashlib
-from collections.abc import Callable, Set
+from collections.abc import Callable, Collection, Set
 
 from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.messages import RoundAnnouncement
+from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.operator_requests import (
     SetApproval,
     SetStudyState,
 )
 
+SPENT_DELAY_S = 15.0
+"""The time before a spent budget ends a study. A round's first announcements may have another study's absences."""
 _REQUEST_ID_BYTES = 16
 
 
@@ -70,3 +74,46 @@ class DisagreementReporter:
         if not self._retry.try_attempt(request_id, now):
             return []
         return [SubmitRequest(id=request_id, change=change)]
+
+
+class SpentBudgetReporter:
+    """Stops a private script's study, with its latest model, if its next round needs sites that have no budget left.
+
+    A script's interrupted rounds are charged, so its budget can end before ``rounds.last``. One of those sites asks,
+    because it controls the study, and knows that its own budget is spent.
+    """
+
+    def __init__(self, node: NodeName) -> None:
+        self._node = node
+        self._retry = Backoff(initial_s=1.0, max_s=10.0)
+        self._blocked_round = ""
+        self._blocked_since = 0.0
+
+    def poll(
+        self, studies: Studies, announcement: RoundAnnouncement | None, members: Collection[NodeName], now: Monotonic
+    ) -> list[SubmitRequest]:
+        """Return the request that stops the study, if it is due. Call this only while this site's budget is spent."""
+        if announcement is None or announcement.round != studies.next_round or announcement.kind != TRAINING_ROUND:
+            return []
+        state = studies.by_name.get(announcement.study)
+        if state is None or state.state != "open" or not state.study.is_private_script:
+            return []
+        if not state.trained_rounds:  # there is no model to end with, and an operator may yet raise a dataset's limit
+            return []
+
+        spent = tuple(sorted(site for site, absence in announcement.absent.items() if absence == "privacy"))
+        if spent[:1] != (self._node,):
+            return []
+        not_refusing = {site for site in state.sites(members) if state.approvals.get(site) is not False}
+        if studies.build_plan(state).can_close_with(not_refusing.difference(spent), members):
+            return []
+
+        subject = f"{self._node} {state.digest} {state.started_at} {announcement.round} spent"
+        if subject != self._blocked_round:
+            self._blocked_round = subject
+            self._blocked_since = now
+        if now < self._blocked_since + SPENT_DELAY_S or not self._retry.try_attempt(subject, now):
+            return []
+
+        change = SetStudyState(study=state.study.name, to="stop", digest=state.digest, spent=spent)
+        return [SubmitRequest(id=_request_id(subject), change=change)]

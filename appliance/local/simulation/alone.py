@@ -38,8 +38,8 @@ def train_alone(site: ProgramSite, name: NodeName, study: Study, base: BaseModel
         model = load_bytes(compose_file(tensors, metadata))
 
     order = log.work_order(name, FINAL_EVALUATION, compute_digest(model))
-    result = site.execute(order, model).result
-    metrics = local_counts(order, result).metrics(by_class=True)
+    evaluation = site.execute(order, model)
+    metrics = evaluation.local_metrics or local_counts(order, evaluation.result).metrics(by_class=True)
     if not count_personal_epochs(model):
         site.end_program()
         return metrics
