@@ -131,10 +131,9 @@ class PrivateLoop(FederatedLoop):
         is_trial = is_simulated() and not self._has_evaluated
         self._has_evaluated = True
 
-        evaluation = Evaluation()
         with self._undoing_changes():
             try:
-                evaluation = self._evaluator.run()
+                self._show(self._evaluator.run(), work, title)
             except (Exception, SystemExit) as error:  # a script may raise anything
                 if is_trial:
                     raise
@@ -144,10 +143,12 @@ class PrivateLoop(FederatedLoop):
                     f"evaluate has failed with {type(error).__name__}, so this site lacks its own metrics of {title}. "
                     "Training continues; see the script's log",
                 )
-
-        if evaluation.metrics:
-            print_line(f"{title}, at this site only: {evaluation}")
         self._send_notices()
+
+    def _show(self, evaluation: Evaluation, work: Work, title: str) -> None:
+        if metrics := evaluation.metrics:
+            print_line(f"{title}, at this site only: {evaluation}")
+            private_rounds.report_locally(work, metrics, self._evaluator.samples)
 
     @contextlib.contextmanager
     def _undoing_changes(self) -> Iterator[None]:
