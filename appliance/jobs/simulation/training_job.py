@@ -164,7 +164,6 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         if self.trains_alone:
             _train_alone(simulation, caller)
 
-        last_entry = simulation.state.lineage.last_entry
         return SimulationResult(
             names=simulation.names,
             curves=curves,
@@ -176,7 +175,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             has_ended_scripts=simulation.has_ended_scripts,
             shared_epochs=self._count_shared_epochs(simulation),
             kept=self._keep_results(simulation, caller),
-            epsilon=last_entry.epsilon if last_entry else 0.0,
+            epsilon=simulation.events.epsilon,
         )
 
     def _keep_results(self, simulation: Simulation, caller: Caller) -> KeptResults | None:

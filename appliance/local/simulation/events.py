@@ -16,6 +16,7 @@ class Events:
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         shares: by site, how its shares of values differ from the other sites' shares.
         inverted: for each site at which the last two rounds found an AUROC below chance, the latest AUROC.
+        epsilon: the largest epsilon that a site has reported.
         unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
         removed_samples: by site, the number of validation samples left out because they trained the initial model.
         row_notes: with ``rounds.rows``, which rows each site has evaluated.
@@ -37,6 +38,7 @@ class Events:
     withholding: set[NodeName] = field(default_factory=set)
     notices: dict[NodeName, list[str]] = field(default_factory=dict)
     metric_names: list[str] = field(default_factory=list)
+    epsilon: float = 0.0
     may_overlap: bool = False
     pause: str = ""
     best_round: int | None = None

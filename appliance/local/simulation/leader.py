@@ -181,6 +181,7 @@ class SimulatedLeader:
         self.local_metrics[site] = submission.local_metrics
         budget = order.study.privacy.epsilon
         epsilon = submission.result.epsilon
+        self.events.epsilon = max(self.events.epsilon, epsilon)
         if budget is not None and is_unaccounted(epsilon, budget, has_trained=order.kind == TRAINING_ROUND):
             self.events.unaccounted[site] = epsilon
         if submission.row_notes:
