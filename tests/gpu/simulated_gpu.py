@@ -22,8 +22,8 @@ from torch.utils import backend_registration
 from torch.utils._pytree import tree_map
 
 from appliance.cli.main import main
+from appliance.tensors import seeding
 from appliance.trainer import trainer
-from appliance.trainer.tensors import seeding
 
 aten = torch.ops.aten
 _ASSERTING = {"embedding", "nll_loss_forward", "nll_loss2d_forward", "index", "index_select", "gather", "scatter_"}
