@@ -6,7 +6,7 @@ import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
@@ -19,10 +19,10 @@ from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import render_plugin
 from appliance.drafting.label import class_order_warnings, order_classes
-from appliance.drafting.study_text import Target, pair, render, render_computed_layer
+from appliance.drafting.study_text import Target, pair, render, render_computed_layer, render_private
 from appliance.jobs.job import Caller, Inputs
 from appliance.protocol.settings import IMAGE_TASK, MIN_UPDATES, Data, Training
-from appliance.protocol.versioning import LDA_LAYER_VERSION
+from appliance.protocol.versioning import LDA_LAYER_VERSION, PRIVATE_BATCH_NORM_VERSION
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.image_options import (
@@ -70,6 +70,7 @@ class ImageChoices:
     compute_last_layer: bool = False
     has_code: bool = False
     label: str | None = None
+    epsilon: float | None = None
 
 
 class ImageDraftJob(DraftJob, frozen=True):
@@ -131,6 +132,7 @@ def draft_from_images(
         raise OperatorError(f"--compute-last-layer {obstacle}")
 
     images = _find_images(sites, choices)
+    choices = _apply_privacy(choices, images, target)
     report = [*images.report, ("classes", _describe_classes(images.classes))]
 
     survey = survey_images(images.paths, bit_depth=16)
@@ -163,13 +165,53 @@ def draft_from_images(
             report.append(("last layer", text))
 
     training = _choose_training(choices, batch_norm, images.max_site_images)
-    is_binary = len(images.classes) == 2
-    if choices.compute_last_layer and choices.freeze:
-        text = render_computed_layer(name, task + options, training, target, is_binary=is_binary)
-    else:
-        text = render(name, task + options, training, watch="loss", target=target, is_binary=is_binary)
+    text = _render_study(name, task + options, training, choices, target, is_binary=len(images.classes) == 2)
+    if choices.epsilon is not None:
+        report.append(("privacy", f"epsilon {choices.epsilon:g}, for each image (not each person)"))
+        report.append(("", "it does not cover the names of the classes, or the bit depth"))
     copied = {} if choices.classes else {"classes": images.classes}
     return Draft(text=text, report=report, warnings=warnings, copied=copied)
+
+
+def _render_study(
+    name: str, task: str, training: Training, choices: ImageChoices, target: Target, *, is_binary: bool
+) -> str:
+    if choices.epsilon is not None:
+        return render_private(name, task, training, choices.epsilon, target)
+    if choices.compute_last_layer and choices.freeze:
+        return render_computed_layer(name, task, training, target, is_binary=is_binary)
+    return render(name, task, training, watch="loss", target=target, is_binary=is_binary)
+
+
+def _apply_privacy(choices: ImageChoices, images: _Images, target: Target) -> ImageChoices:
+    """Freeze a private study's pretrained backbone, which the noise would destroy. Raises OperatorError."""
+    if choices.epsilon is None:
+        return choices
+    _validate_privacy(choices, images, target)
+    return replace(choices, freeze=choices.weights is not None)
+
+
+def _validate_privacy(choices: ImageChoices, images: _Images, target: Target) -> None:
+    """Raise OperatorError if the study can't have ``privacy.epsilon``."""
+    if images.group is not None:
+        raise OperatorError(
+            f"--epsilon protects one image, not all images of a patient ({images.group}); remove --epsilon, or use no "
+            "--group and set columns.group = false in node.toml"
+        )
+
+    architecture = choices.architecture or DEFAULT_ARCHITECTURE
+    if not has_batch_norm(architecture):
+        return
+    if choices.weights is None:
+        raise OperatorError(
+            f"with --epsilon, the BatchNorm of {architecture} needs pretrained statistics; add --weights, or choose an "
+            "--architecture without BatchNorm, such as squeezenet1_1"
+        )
+    if target.protocol < PRIVATE_BATCH_NORM_VERSION:
+        raise OperatorError(
+            f"--epsilon with {architecture} needs protocol {PRIVATE_BATCH_NORM_VERSION}; once all members are "
+            "upgraded: p2pfl-node member finalize"
+        )
 
 
 def _listings(sites: Sequence[Data], choices: ImageChoices) -> Iterator[tuple[Data, Listing]]:
@@ -322,6 +364,8 @@ def _find_lda_obstacle(choices: ImageChoices, sites: Sequence[Data], target: Tar
         return f"needs protocol {LDA_LAYER_VERSION}; once all members are upgraded: p2pfl-node member finalize"
     if target.members < MIN_UPDATES:
         return f"needs secure aggregation, and so {MIN_UPDATES} or more sites"
+    if choices.epsilon is not None:
+        return "needs a study without --epsilon, because its sums have no noise"
     if any(data.epsilon for data in sites):
         return "needs a dataset without a privacy budget, because its sums have no noise"
     if not has_linear_last_layer(choices.architecture or DEFAULT_ARCHITECTURE):
@@ -356,6 +400,8 @@ def _choose_batch_norm(choices: ImageChoices, target: Target) -> BatchNormMode |
 
 
 def _choose_learning_rate(choices: ImageChoices, batch_norm: BatchNormMode | None, max_site_images: int) -> float:
+    if choices.epsilon is not None and choices.freeze:
+        return 0.03  # the noise enlarges Adam's second moment, which shortens its steps
     if batch_norm != "frozen":
         is_fine_tuning = choices.weights is not None and not choices.freeze
         return 0.0003 if is_fine_tuning else 0.001

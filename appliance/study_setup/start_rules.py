@@ -65,6 +65,8 @@ def validate_start(study: Study, cluster: ClusterFacts) -> None:
         raise OperatorError(problem)
 
     features = {**required_features(study), **task_type(study.task).protocol_features()}
+    if study.privacy.epsilon is not None:
+        features |= task_type(study.task).privacy_features()
     has_range = any(map(is_range, study.task.packages.values()))
     if has_range and not task_type(study.task).is_started_by_site:  # such a script reads the table itself
         features["a range in task.packages"] = REQUIREMENTS_VERSION

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
 Gradients = Sequence[Tensor | None]
+"""One gradient per parameter; None for a parameter that the batch did not use."""
 
 _COMPILED = "CompiledFunctionBackward"
 """The node of ``torch.compile``. All parameters that it uses are its inputs."""

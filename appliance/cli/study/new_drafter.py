@@ -127,7 +127,11 @@ class Drafter:
 
         options = self.options
         choices = ImageChoices(
-            classes=options.classes, label=options.label, has_code=options.template is not None, **options.for_images
+            classes=options.classes,
+            label=options.label,
+            has_code=options.template is not None,
+            epsilon=options.epsilon,
+            **options.for_images,
         )
         job = ImageDraftJob(
             name=self.name, datasets=[own, *others], target=self._target(dataset), choices=choices, code_dir=code_dir

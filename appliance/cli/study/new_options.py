@@ -217,9 +217,10 @@ def _validate_evaluation_options(options: NewOptions) -> None:
 
 def _validate_privacy_options(options: NewOptions, *, has_images: bool) -> None:
     is_table = options.is_tabular_model and not has_images
-    if is_given("epsilon") and not (is_table or options.has_script):
+    is_image_classifier = has_images and options.template is None
+    if is_given("epsilon") and not (is_table or is_image_classifier or options.has_script):
         raise click.UsageError(
-            "--epsilon needs a script, or a table's --label, and no --template; for another model, set "
+            "--epsilon needs a script, images or a table's --label, and no --template; for another model, set "
             "privacy.epsilon in the study file"
         )
     if is_given("bounds") and not is_table:

@@ -58,10 +58,12 @@ class ImageClassification(Task):
     def network(self) -> nn.Module:
         """Return the study's architecture."""
         network = build_network(self.options, self._weights)
-        if self._is_private and any(isinstance(layer, nn.BatchNorm2d) for layer in network.modules()):
+        has_batch_norm = any(isinstance(layer, nn.BatchNorm2d) for layer in network.modules())
+        if self._is_private and has_batch_norm and self.options.batch_norm != "frozen":
             raise OperatorError(
                 f"task.options.architecture: {self.options.architecture} has BatchNorm, which mixes samples; with "
-                "privacy.epsilon use one without, such as convnext_tiny, vit_b_32 or squeezenet1_1"
+                'privacy.epsilon use pretrained weights and batch_norm = "frozen", or an architecture without '
+                "BatchNorm, such as convnext_tiny, vit_b_32 or squeezenet1_1"
             )
         return network
 

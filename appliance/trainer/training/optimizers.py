@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Protocol
 import torch
 from torch import Tensor, nn
 
+from appliance.tensors.backward_pass import Gradients
+
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-Gradients = Sequence[Tensor | None]
-"""One gradient per parameter; None for a parameter that the batch did not use."""
 DEFAULT_EPSILON = 1e-8
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.protocol.settings import ADAM_KEYS, LOOP_KEYS, Training
-from appliance.tensors.backward_pass import compute_gradients
+from appliance.tensors.backward_pass import Gradients, compute_gradients
 from appliance.tensors.nested_tensors import CPU, Nested, is_stacked, select
 from appliance.tensors.seeding import derive_seed, seed_each
 from appliance.trainer import released_names
@@ -22,7 +22,6 @@ from appliance.trainer.training.checkpoint import StateView, TrainingState, rest
 from appliance.trainer.training.optimizers import (
     DEFAULT_EPSILON,
     Adam,
-    Gradients,
     LocalOptimizer,
     ProximalTerm,
     TorchOptimizer,

@@ -104,6 +104,34 @@ def test_frozen_mode_needs_weights_or_an_initial_model(data):
         task_type(study.task).validate(study)
 
 
+def test_private_draft_trains_a_pretrained_network_and_keeps_its_statistics(data):
+    study = draft(data, protocol=7, weights=WEIGHTS, epsilon=8.0)
+    assert study.privacy.epsilon == 8
+    assert study.task.options["freeze"]
+    assert [*task_type(study.task).privacy_features().values()] == [7]
+
+    trainer = trainer_of(study, data)
+    base = trainer.initial_model()
+    model = trainer.train(base, round=1, stop=Event()).weights
+    assert 0 < trainer.epsilon <= 8
+    assert statistics_of(model).equal(statistics_of(base))
+    assert not safetensors.torch.load(model)["fc.weight"].equal(safetensors.torch.load(base)["fc.weight"])
+
+
+@pytest.mark.parametrize(
+    ("choices", "remedy"),
+    [
+        ({"protocol": 7}, "--weights"),
+        ({"protocol": 6, "weights": WEIGHTS}, "member finalize"),
+        ({"protocol": 7, "weights": WEIGHTS, "group": "[0-9]+"}, "--group"),
+        ({"protocol": 7, "weights": WEIGHTS, "compute_last_layer": True}, "--compute-last-layer"),
+    ],
+)
+def test_private_draft_that_could_not_run_is_refused(data, choices, remedy):
+    with pytest.raises(OperatorError, match=remedy):
+        draft(data, epsilon=8.0, **choices)
+
+
 def test_network_without_the_key_keeps_its_momentum():
     network = build_network(ImageOptions(CLASSES, "mobilenet_v3_small"), None)
     network(torch.randn(2, 3, 32, 32))
