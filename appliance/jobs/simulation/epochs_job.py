@@ -42,13 +42,13 @@ class ScriptEpochsJob(Job[int], frozen=True):
         return self.sites.inputs(self.study)
 
     def run(self, _: Caller, /) -> int:
-        # Without a last round, the script has no reason to warn that the study has other epochs.
+        # Without a last round, the script has no reason to object that the study has other epochs.
         study = self.study
         if not study.is_private_script:  # it is invalid without one
             study = replace(study, rounds=replace(study.rounds, last=None))
         setups = list(site_setups(study, self.sites))
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache:
-            model = Simulation(study, setups, Path(cache), bundle=self.bundle).initial_model
+            model = Simulation(study, setups, Path(cache), bundle=self.bundle).create_initial_model()
 
         script = ScriptMetadata.decode(read_metadata(model))
         return DEFAULT_STEP_ROUNDS if script.counts_steps else script.shared_epochs
