@@ -51,6 +51,10 @@ REFUSAL_LOG_INTERVAL_S = 3600.0
 _NO_TRAINER_MESSAGE = (
     "no trainer is connected: see systemctl status p2pfl-trainer, or start one with p2pfl-node trainer"
 )
+_NO_LEDGER_MESSAGE = (
+    "a study with privacy.mechanism needs the trainer's ledger, and this site runs its own training program; stop "
+    "that, and run p2pfl-node trainer"
+)
 _UNKNOWN_CALLER = Caller()
 
 log = logging.getLogger(__name__)
@@ -338,6 +342,9 @@ class WorkQueue:
             program.contact_at = self._clock()
 
         order = self._matching_order(program)
+        if order is not None and order.study.is_private_script and not caller.is_trainer:
+            self.on_failure(order.number, _NO_LEDGER_MESSAGE)  # the program keeps the work from the trainer
+            return None
         if order is not None:
             if not caller.is_auxiliary:
                 self._holders[order.study.name] = program
@@ -416,8 +423,6 @@ class WorkQueue:
             return None  # a site's own programs take both kinds of work
 
         order = current.order
-        if order.study.is_private_script and not caller.is_trainer:
-            return None  # only the trainer has the ledger
         if program.study not in {None, order.study.name}:
             return None
         if self._find_other_holder(order.study.name, program.caller):

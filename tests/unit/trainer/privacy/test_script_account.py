@@ -1,0 +1,174 @@
+"""A private script's requests are charged before it trains, and nothing lowers the charge."""
+
+import contextlib
+import os
+import threading
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from appliance.backup.ledgers import merge_ledgers
+from appliance.common.errors import OperatorError, PrivacyError, StateError
+from appliance.common.ids import compute_digest
+from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.site import private_rounds
+from appliance.site.private_rounds import LEDGER_VARIABLE, BeginRequest, Grant
+from appliance.site.work import Work
+from appliance.site.work_orders import RecordedStudy, WorkOrder, is_charged_to_ledger
+from appliance.trainer.privacy import ledger, ledger_lock
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
+from appliance.trainer.privacy.ledger_entry import read_entries
+from appliance.trainer.privacy.script_account import ScriptAccount
+from appliance.trainer.programs.ledger_channel import LedgerChannel
+
+STUDY = Study(
+    name="dp",
+    task=TaskSettings("script", data="rows", bundle=compute_digest(b"code")),
+    rounds=Rounds(last=2),
+    training=Training(batch_size=100),
+    privacy=Privacy(exchange="sum", epsilon=1.0, mechanism="dp-sgd"),
+)
+DATASETS = {"rows": Data()}
+
+
+@pytest.fixture(autouse=True)
+def quick_calibration(monkeypatch):
+    def calibrate(study, sigma, rows, cases):
+        delta = study.privacy.delta
+        return PrivacyPlan(delta=delta, whole=sigma, rows=rows, cases=cases, rounds=2, steps=1, rate=1.0, noise=8.0)
+
+    monkeypatch.setattr(ledger, "calibrate_plan", calibrate)
+
+
+def begin(directory, kind="train", *, rows=1000, recorded=(), datasets=DATASETS):
+    request = BeginRequest(id="", kind=kind, round=5, recorded_studies=recorded, rows=rows)
+    return ScriptAccount(directory, STUDY, lambda: datasets).begin(request)
+
+
+def charged(directory):
+    return read_entries(directory / "rows.json")[STUDY.digest].spent.rounds
+
+
+def test_each_attempt_at_one_round_is_charged_until_the_budget_is_spent(tmp_path):
+    described = begin(tmp_path, "describe")
+    first = begin(tmp_path)
+    assert charged(tmp_path) == 1
+    second = begin(tmp_path, rows=5)
+    assert 0 < described.epsilon < first.epsilon < second.epsilon
+    assert (described.steps, first.steps) == (0, 1)
+    assert described.rows == second.rows
+
+    with pytest.raises(PrivacyError):
+        begin(tmp_path)
+    assert begin(tmp_path, "judge").epsilon == second.epsilon
+    assert charged(tmp_path) == 2
+
+
+def test_dataset_limit_applies_as_of_each_request(tmp_path):
+    first = begin(tmp_path)
+    with pytest.raises(PrivacyError, match=r"node\.toml"):
+        begin(tmp_path, datasets={"rows": Data(epsilon=first.epsilon * 1.01)})
+    with pytest.raises(OperatorError, match="no data called"):
+        begin(tmp_path, datasets={})
+    assert charged(tmp_path) == 1
+
+
+@pytest.mark.parametrize("kind", ["describe", "train", "judge"])
+def test_reverted_ledger_grants_nothing(tmp_path, kind):
+    assert is_charged_to_ledger(STUDY)
+    begin(tmp_path, "describe")
+    before = (tmp_path / "rows.json").read_bytes()
+    begin(tmp_path)
+    recorded = (RecordedStudy.of_study(STUDY, rounds=1, last_round=5),)
+    begin(tmp_path, "judge", recorded=recorded)
+
+    (tmp_path / "rows.json").write_bytes(before)
+    with pytest.raises(PrivacyError, match="reverted"):
+        begin(tmp_path, kind, recorded=recorded)
+
+
+def test_restored_ledger_grants_nothing(tmp_path):
+    begin(tmp_path / "backup")
+    merge_ledgers(tmp_path / "backup", tmp_path / "lost", now=1.0)
+    with pytest.raises(PrivacyError, match="restored"):
+        begin(tmp_path / "backup")
+
+
+def test_account_that_was_opened_earlier_erases_no_charge(tmp_path):
+    begin(tmp_path, "describe")
+    stale = Ledger(tmp_path, "rows", DATASETS)
+    same = PrivacyAccount(Ledger(tmp_path, "rows", DATASETS), STUDY, 1000, 0)
+    begin(tmp_path)
+
+    PrivacyAccount(stale, replace(STUDY, name="other"), 1000, 0)
+    assert charged(tmp_path) == 1
+    same.charge_attempt()
+    assert charged(tmp_path) == 2
+    assert len(read_entries(tmp_path / "rows.json")) == 2
+
+
+def test_locked_ledger_grants_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(ledger_lock, "TIMEOUT_S", 0.0)
+    with ledger_lock.lock_ledgers(tmp_path), pytest.raises(StateError, match="locked"):
+        begin(tmp_path)
+    assert begin(tmp_path).steps
+
+
+@pytest.fixture
+def connect(tmp_path, monkeypatch):
+    with contextlib.ExitStack() as stack:
+
+        def connect(answer):
+            channel = stack.enter_context(contextlib.closing(LedgerChannel(answer, tmp_path / "waits")))
+            monkeypatch.setenv(LEDGER_VARIABLE, channel.variables[LEDGER_VARIABLE])
+            return channel
+
+        yield connect
+
+
+def work(recorded=()):
+    order = WorkOrder(kind="train", round=5, base=None, study=STUDY, recorded_studies=recorded)
+    return Work(None, msgspec.json.decode(msgspec.json.encode(order)))
+
+
+def test_script_gets_grants_and_refusals_through_its_socket(tmp_path, connect):
+    connect(ScriptAccount(tmp_path, STUDY, lambda: DATASETS).begin)
+    with pytest.raises(OperatorError, match="record"):
+        private_rounds.begin(work(msgspec.UNSET), 1000)
+    for rounds in (1, 2):
+        assert private_rounds.begin(work(), 1000).steps
+        assert charged(tmp_path) == rounds
+    with pytest.raises(PrivacyError):
+        private_rounds.begin(work(), 1000)
+
+
+def test_late_reply_does_not_count_for_the_next_request(connect):
+    channel = connect(lambda request: Grant(rows=request.rows, steps=1, rate=1.0, noise=1.0, epsilon=1.0))
+    interrupted = BeginRequest(id="old", kind="train", round=4, recorded_studies=(), rows=1)
+    channel.script_end.sendall(msgspec.json.encode(interrupted) + b"\n")
+    assert private_rounds.begin(work(), 2).rows == 2
+
+
+def test_run_without_an_account_is_refused(connect):
+    connect(None)
+    with pytest.raises(OperatorError, match="may not"):
+        private_rounds.begin(work(), 1000)
+
+
+def test_bug_in_the_ledger_ends_the_wait(connect, monkeypatch):
+    monkeypatch.setattr(threading, "excepthook", lambda _: None)
+    channel = connect(lambda _: 1 / 0)
+    with pytest.raises(OperatorError, match="does not respond"):
+        private_rounds.begin(work(), 1000)
+    channel.close()
+
+
+def test_child_with_another_file_under_the_descriptor_has_no_ledger(tmp_path, monkeypatch):
+    with (tmp_path / "file").open("w") as file:
+        monkeypatch.setenv(LEDGER_VARIABLE, f"{file.fileno()}:{os.fstat(file.fileno()).st_ino + 1}")
+        assert private_rounds.is_private_process()
+        with pytest.raises(OperatorError, match="launcher"):
+            private_rounds.require_ledger()
