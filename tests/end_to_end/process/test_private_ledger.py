@@ -1,0 +1,70 @@
+"""The ledger of a private script on real nodes. The script speaks the loop's protocol itself, and so needs no torch."""
+
+import contextlib
+
+import pytest
+
+from appliance.protocol.settings import Data
+from appliance.trainer.privacy.ledger_entry import read_entries
+from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.waiting import until
+
+pytestmark = pytest.mark.timeout(300)
+
+SCRIPT = """\
+import time
+import numpy as np
+from appliance.common.errors import PrivacyError
+from appliance.site.private_rounds import PrivateSite, begin, submit
+
+for work in PrivateSite().work(initial={"w": np.zeros(2)}):
+    if work._defines_metrics:
+        continue
+    try:
+        grant = begin(work, rows=500)
+    except PrivacyError as error:
+        work.fail(str(error), "privacy")
+        continue
+    if work.study_round == 2:
+        while not work.progress(0.5):
+            time.sleep(0.2)
+        continue
+    submit(work, grant, {"w": work.weights["w"] + 1})
+"""
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
+        for node in cluster.nodes.values():
+            table = tmp_path / f"{node.name}.csv"
+            table.write_text("age\n30\n")
+            node.reconfigure(data={"table": Data("table", table)})
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+def charged_rounds(cluster):
+    ledgers = [node.config.state / "trainer" / "privacy" / "table.json" for node in cluster.nodes.values()]
+    return [entry.spent.rounds for ledger in ledgers for entry in read_entries(ledger).values()]
+
+
+def test_study_whose_sites_all_lose_their_last_round_to_a_pause_ends_with_its_model(cluster):
+    (cluster.work_dir / "train.py").write_text(SCRIPT)
+    cluster.run("study", "new", "dp", "train.py", "--epsilon", "1", "--batch-size", "250", "--rounds", "2")
+    assert "temporary ledger" in cluster.run("check", "dp.toml")
+    assert not charged_rounds(cluster)
+
+    cluster.run("study", "start", "dp.toml")
+    until(lambda: charged_rounds(cluster) == [2, 2, 2], "the last round is charged", within_s=180)
+
+    cluster.run("study", "pause", "dp")
+    until(lambda: all(cluster.view("dp", node).state == "paused" for node in cluster.nodes), "the pause")
+    cluster.run("study", "resume", "dp")
+    until(lambda: "has spent its privacy budget" in " ".join(cluster.invoke("status").stdout.split()), "the status")
+
+    cluster.wait_state("dp", "finished", within_s=90)
+    assert "privacy budget is spent" in cluster.run("study", "wait", "dp")
+    assert charged_rounds(cluster) == [2, 2, 2]
+    cluster.run("model", "export", "latest", "--study", "dp", "--out", "model")
