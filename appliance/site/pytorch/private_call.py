@@ -24,6 +24,18 @@ _OMISSIONS = "train_private omits samples that can't be read, or have no finite 
 log = logging.getLogger(__name__)
 
 
+class _Loss(nn.Module):
+    """A loss function with the modules that it names, so that ``train_epoch`` undoes each sample's writes to them."""
+
+    def __init__(self, function: LossFunction) -> None:
+        super().__init__()
+        self.function = function
+        self.named = private_rules.find_modules(function)
+
+    def forward(self, outputs: Any, target: Any) -> Tensor:
+        return self.function(outputs, target)
+
+
 def train_private(
     model: nn.Module, optimizer: Optimizer, train_set: Any, loss_fn: LossFunction, *, batch_size: int
 ) -> None:
@@ -47,7 +59,7 @@ def train_private(
         with attempt.call():
             network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
             attempt.check_arguments(network, optimizer, len(train_set), batch_size)
-            omissions = train_epoch(network, optimizer, train_set, loss_fn, attempt.plan)
+            omissions = train_epoch(network, optimizer, train_set, _Loss(loss_fn), attempt.plan)
             if is_simulated():  # on a node, crafted weights could make all samples fail but one
                 _require_gradients(omissions)
             _add_notices(attempt.notices, train_set, omissions)
@@ -63,7 +75,7 @@ def train_private(
 
     rows = max(1, len(train_set))
     plan = EpochPlan(steps=max(1, round(rows / batch_size)), rate=min(1.0, batch_size / rows), rows=rows, noise=0.0)
-    omissions = train_epoch(network, optimizer, train_set, loss_fn, plan)
+    omissions = train_epoch(network, optimizer, train_set, _Loss(loss_fn), plan)
     _require_gradients(omissions)
     if omissions.omitted:
         log.warning("%s", _OMISSIONS, exc_info=omissions.first_error)

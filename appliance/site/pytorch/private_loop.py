@@ -51,6 +51,7 @@ class PrivateLoop(FederatedLoop):
         for optimizer in self._optimizers:
             private_rules.check_optimizer(optimizer, root)
         private_rules.check_untrained(root)
+        self._evaluate = evaluate
         self._has_evaluated = False
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:  # noqa: ARG002 - no steps
@@ -154,7 +155,7 @@ class PrivateLoop(FederatedLoop):
     def _undoing_changes(self) -> Iterator[None]:
         """Undo the block's changes to whatever training uses. A refusal would reveal that there was one."""
         root = self._module.root
-        snapshot = ModuleSnapshot(root)
+        snapshot = ModuleSnapshot(root, *private_rules.find_modules(self._evaluate))
         trainable = [(parameter, parameter.requires_grad) for parameter in root.parameters()]
         kept = b"".join(self._kept.encode())
         try:

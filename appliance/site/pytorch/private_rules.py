@@ -1,8 +1,9 @@
 """What a private script may not use, because one sample could then affect more than its own clipped gradient.
 
-Each function raises OperatorError. The checks find honest mistakes; the review lists the rules that they can't verify.
+Each check raises OperatorError. They find honest mistakes; the review lists the rules that they can't verify.
 """
 
+import contextlib
 import functools
 import gc
 import inspect
@@ -53,8 +54,9 @@ def check_model(model: nn.Module) -> None:
 
 def check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:
     name = type(optimizer).__name__
-    if not isinstance(optimizer, Optimizer):
-        raise refuse(f"a {name} as its optimizer", "it is no torch.optim.Optimizer", "pass the plain optimizer")
+    is_plain = isinstance(optimizer, Optimizer) and "_optimizer_step_pre_hooks" in vars(optimizer)
+    if not is_plain:  # Accelerate's wrapper is a subclass that has no hooks
+        raise refuse(f"{name} as its optimizer", "its steps can't be observed", "pass a plain torch.optim.Optimizer")
 
     closure = inspect.signature(type(optimizer).step).parameters.get("closure")
     requires_closure = closure is not None and closure.default is inspect.Parameter.empty
@@ -76,13 +78,18 @@ def check_loss(loss_fn: object, model: nn.Module) -> None:
             if loss_fn.keywords.get(name) is not None:
                 raise _refuse_class_weights(f"{name}= in loss_fn")
 
-    for value in _find_loss_values(loss_fn):
+    for value in _find_named_values(loss_fn):
         if isinstance(value, nn.Parameter):
             _check_inside([value], model, "loss_fn")
         elif isinstance(value, nn.Module):
             _check_inside(value.parameters(), model, "loss_fn")
             for module in value.modules():
                 _check_class_weights(module)
+
+
+def find_modules(function: object) -> list[nn.Module]:
+    """Return the modules whose state a function may change, as far as it names them, such as a loss in a lambda."""
+    return [value for value in _find_named_values(function) if isinstance(value, nn.Module)]
 
 
 def check_dataset(dataset: Any) -> None:
@@ -163,16 +170,22 @@ def _check_class_weights(module: nn.Module) -> None:
             raise _refuse_class_weights(f"{name}= in {type(module).__name__}")
 
 
-def _find_loss_values(loss_fn: object) -> list[object]:
-    """Return a loss function, and the objects that it names directly."""
-    if isinstance(loss_fn, functools.partial):
-        return [*_find_loss_values(loss_fn.func), *loss_fn.args, *loss_fn.keywords.values()]
-    if inspect.ismethod(loss_fn):
-        return [loss_fn.__self__]
-    if inspect.isfunction(loss_fn):
-        variables = inspect.getclosurevars(loss_fn)
-        return [*variables.nonlocals.values(), *variables.globals.values()]
-    return [loss_fn]
+def _find_named_values(function: object) -> list[object]:
+    """Return a callable object, or the objects that a function names directly."""
+    if isinstance(function, functools.partial):
+        return [*_find_named_values(function.func), *function.args, *function.keywords.values()]
+    if inspect.ismethod(function):
+        return [function.__self__]
+    if not inspect.isfunction(function):
+        return [function]
+
+    values = [function.__globals__.get(name) for name in function.__code__.co_names]
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # the variable has no value yet, such as the loop's epoch
+            values.append(cell.cell_contents)
+    if wrapped := getattr(function, "__wrapped__", None):  # by a decorator such as ``torch.no_grad``
+        values += _find_named_values(wrapped)
+    return values
 
 
 def _resolve_rows(dataset: Any) -> list[tuple[int, int]]:
