@@ -67,23 +67,23 @@ def script_rules(study: Study) -> Iterator[str]:
         return
 
     yield (
-        "It derives nothing from the site's data as a whole: no normalization, vocabularies, classes or class "
+        "It must derive nothing from the site's data as a whole: no normalization, vocabularies, classes or class "
         "weights, and no len(train_set) in a scheduler or in epochs=."
     )
     yield (
-        "Each row is one sample, in either the training or the validation set, whichever other rows exist. A seeded "
-        "random_split breaks this rule, because one more row reshuffles both sets. So does oversampling."
+        "Each row must be one sample, in either the training or the validation set, whichever other rows exist. A "
+        "seeded random_split breaks this rule, because one more row reshuffles both sets. So does oversampling."
     )
-    yield "No state passes between samples through the dataset, a transform, the loss or a global variable."
+    yield "No state may pass between samples through the dataset, a transform, the loss or a global variable."
     yield (
-        "The initial model does not depend on the data or on evaluate: no warm-up, no initialization from rows, and "
+        "The initial model must not depend on the data or on evaluate: no warm-up, no initialization from rows, and "
         "no checkpoint that was trained on them."
     )
     yield (
-        "The schedule does not depend on the data or on evaluate: no early stopping, and no learning rate that "
+        "The schedule must not depend on the data or on evaluate: no early stopping, and no learning rate that "
         "follows a loss."
     )
-    yield "It sends nothing itself, and does not alter train_private, which runs in its process."
+    yield "It must send nothing itself, and must not alter train_private, which runs in its process."
 
 
 def _describe_unverified(task: TaskSettings) -> str:
