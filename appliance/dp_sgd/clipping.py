@@ -1,14 +1,23 @@
 """Per-sample gradient clipping."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor, nn
 
+from appliance.dp_sgd.vectorized import (
+    CHUNK_SIZE,
+    Sample,
+    SampleLoss,
+    VectorizedGradients,
+    find_signature,
+    is_vectorizable,
+)
 from appliance.tensors.backward_pass import Gradients, compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot
-from appliance.tensors.nested_tensors import Nested, to_device
+from appliance.tensors.nested_tensors import to_device
 
 MAX_GRAD_NORM = 0.99
 """The clipping bound for per-sample gradients. The margin up to 1 absorbs rounding errors."""
@@ -16,12 +25,18 @@ MAX_GRAD_NORM = 0.99
 OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
 """Failures of the machine, for which no sample is omitted."""
 
-Sample = tuple[Nested, Nested]
-"""The inputs and the target of a batch of one sample."""
+
+@dataclass(slots=True)
+class _Chunk:
+    """The samples of one signature that wait for vmap, and the indices of the parameters that they reach."""
+
+    function: VectorizedGradients
+    reached: set[int]
+    samples: list[Sample] = field(default_factory=list)
 
 
 class SampleClipper:
-    """Clips each sample's gradient to an L2 norm of at most 1. Each runs alone, from the same state of the model.
+    """Clips each sample's gradient to an L2 norm of at most 1. Each starts from the same state of the model.
 
     A sample that fails contributes nothing. An error would tell the other sites that it exists and was drawn.
 
@@ -35,12 +50,19 @@ class SampleClipper:
     def __init__(
         self,
         model: nn.Module,
-        sample_loss: Callable[[Nested, Nested], Tensor],
+        sample_loss: SampleLoss,
         snapshot: ModuleSnapshot,
         *,
+        batch_size: float = 1,
         raise_errors: bool = False,
     ) -> None:
-        """``snapshot`` covers all that ``sample_loss`` may write to. With ``raise_errors``, nothing is private."""
+        """Prepare to clip the gradients of ``sample_loss``.
+
+        Args:
+            snapshot: covers all that ``sample_loss`` may write to.
+            batch_size: the expected size, which must be public. In small batches, each sample runs alone.
+            raise_errors: whether to raise a sample's exception, which is not private.
+        """
         self._sample_loss = sample_loss
         self._snapshot = snapshot
         self._raise_errors = raise_errors
@@ -48,6 +70,10 @@ class SampleClipper:
         self.with_gradient: set[int] = set()
         self.omitted = 0
         self.first_error: Exception | None = None
+
+        self._vectorized: VectorizedGradients | None = None
+        if batch_size >= CHUNK_SIZE / 2 and is_vectorizable(model):
+            self._vectorized = VectorizedGradients(model, sample_loss, snapshot)
 
     def clip_and_sum_samples(self, samples: Iterable[Sample | None]) -> tuple[list[Tensor], Tensor]:
         """Return the float32 sum of clipped gradients for each parameter, and the loss of each summed sample.
@@ -58,15 +84,88 @@ class SampleClipper:
         losses: list[Tensor] = []
         self._snapshot.save()
 
+        # Probed again in each step: a kept result would depend on the step in which a signature was first drawn.
+        chunks: dict[Hashable, _Chunk | None] = {}
         for sample in samples:
             if sample is None:
                 self._omit()
-            else:
+                continue
+
+            chunk = self._find_chunk(chunks, sample)
+            if chunk is None:
                 losses += self._add_sample(totals, sample)
+                continue
+
+            chunk.samples.append(sample)
+            if len(chunk.samples) == CHUNK_SIZE:
+                losses += self._add_chunk(totals, chunk)
+                chunk.samples.clear()
+
+        for chunk in chunks.values():
+            if chunk is not None and chunk.samples:
+                losses += self._add_chunk(totals, chunk)
 
         if not losses:
             return totals, torch.zeros(0)
         return totals, torch.stack(losses)
+
+    def _find_chunk(self, chunks: dict[Hashable, _Chunk | None], sample: Sample) -> _Chunk | None:
+        """Return the chunk for a sample's signature, or None if such samples run alone."""
+        if self._vectorized is None:
+            return None
+        signature = find_signature(sample)
+        if signature is None:
+            return None
+
+        if signature not in chunks:
+            try:
+                reached = self._vectorized.probe(sample)
+            except OUT_OF_MEMORY:
+                raise
+            except Exception:  # vmap does not support the model, or the model rejects the synthetic values
+                reached = None
+            chunks[signature] = None if reached is None else _Chunk(function=self._vectorized, reached=reached)
+        return chunks[signature]
+
+    def _add_chunk(self, totals: list[Tensor], chunk: _Chunk) -> list[Tensor]:
+        """Add the clipped gradients of a chunk's samples to ``totals``. Return the losses of those not omitted."""
+        count = len(chunk.samples)
+        try:
+            gradients, losses = chunk.function.compute(chunk.samples)
+        except OUT_OF_MEMORY:
+            raise
+        except Exception as error:  # a user's code may raise anything
+            if count == 1 and self._raise_errors:
+                return self._add_sample(totals, chunk.samples[0])  # its error is clearer without vmap
+            if count == 1:
+                self._omit(error)
+                return []
+            return self._add_halves(totals, chunk)
+
+        parameter_norms = [l2_norm(rows, dim=1) for rows in gradients]
+        norms = l2_norm(torch.stack(parameter_norms), dim=0)[:count]
+        is_finite = norms.isfinite()
+        omitted = count - int(is_finite.sum())
+        for _ in range(omitted):
+            self._omit()
+
+        factors = clipping_factors(norms)[:, None]
+        for total, rows in zip(totals, gradients, strict=True):
+            clipped = rows[:count] * factors  # unlike a matrix product, never in reduced precision
+            if omitted:
+                clipped = torch.where(is_finite[:, None], clipped, 0.0)
+            total.add_(clipped.sum(dim=0).view(total.shape))
+
+        if omitted < count:
+            self.with_gradient.update(chunk.reached)
+        return list(losses[:count][is_finite])
+
+    def _add_halves(self, totals: list[Tensor], chunk: _Chunk) -> list[Tensor]:
+        """Isolate the samples that fail a chunk. The others still go through the same kernels, at the same size."""
+        middle = len(chunk.samples) // 2
+        first = self._add_chunk(totals, replace(chunk, samples=chunk.samples[:middle]))
+        second = self._add_chunk(totals, replace(chunk, samples=chunk.samples[middle:]))
+        return first + second
 
     def _add_sample(self, totals: list[Tensor], sample: Sample) -> list[Tensor]:
         """Add a sample's clipped gradient to ``totals``. Return its loss, or nothing if it is omitted."""

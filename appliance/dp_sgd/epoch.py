@@ -8,9 +8,10 @@ from torch import Tensor, nn
 from torch.utils.data import default_collate
 
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
-from appliance.dp_sgd.clipping import OUT_OF_MEMORY, Sample, SampleClipper
+from appliance.dp_sgd.clipping import OUT_OF_MEMORY, SampleClipper
 from appliance.dp_sgd.noise import noisy_means
 from appliance.dp_sgd.secure_random import SecureRandom
+from appliance.dp_sgd.vectorized import Sample
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import Nested
 from appliance.tensors.seeding import secret_seed, seeded
@@ -65,7 +66,8 @@ def train_epoch(
 
     loss_owner = getattr(loss_fn, "__self__", None)  # of a bound method
     snapshot = ModuleSnapshot(model, loss_fn, loss_owner)
-    clipper = SampleClipper(model, sample_loss, snapshot, raise_errors=raise_errors)
+    batch_size = plan.rate * plan.rows
+    clipper = SampleClipper(model, sample_loss, snapshot, batch_size=batch_size, raise_errors=raise_errors)
     parameters = clipper.parameters
     reader = _SampleReader(dataset, raise_errors=raise_errors)
     rng = SecureRandom()
@@ -80,7 +82,7 @@ def train_epoch(
         used += len(losses)
 
         # Also for unused parameters: without a gradient, an optimizer skips momentum, which would reveal their use.
-        means = noisy_means(totals, parameters, plan.noise, plan.rate * plan.rows, rng)
+        means = noisy_means(totals, parameters, plan.noise, batch_size, rng)
         _clear_gradients(model, optimizer)
         for parameter, mean in zip(parameters, means, strict=True):
             parameter.grad = mean

@@ -1,5 +1,6 @@
 """Saves and restores the whole state of modules."""
 
+import operator
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -34,6 +35,18 @@ def _save_tensor(tensor: Tensor) -> _SavedTensor:
         slices = [slice(0, 1) if stride == 0 else slice(None) for stride in data.stride()]
         elements = data[tuple(slices)]
     return _SavedTensor(tensor=tensor, data=data, elements=elements, values=elements.clone())
+
+
+def _is_intact(saved: _SavedTensor) -> bool:
+    return saved.tensor.is_set_to(saved.data) and saved.elements.equal(saved.values)
+
+
+def _has_same_items(container: Any, items: Any) -> bool:
+    if len(container) != len(items):
+        return False
+    if isinstance(container, dict):
+        return all(key in container and container[key] is item for key, item in items.items())
+    return all(map(operator.is_, container, items))
 
 
 class ModuleSnapshot:
@@ -85,6 +98,14 @@ class ModuleSnapshot:
         elif isinstance(value, np.ndarray) and value.flags.writeable:
             self._arrays.append((value, value.copy()))
         return value if isinstance(value, tuple) else ()
+
+    def has_changed(self) -> bool:
+        """Return whether the state differs from the saved one. A NaN counts as a change."""
+        if not all(_has_same_items(container, items) for container, items in self._containers):
+            return True
+        if not all(np.array_equal(array, values) for array, values in self._arrays):
+            return True
+        return not all(_is_intact(saved) for saved in self._tensors)
 
     def restore(self) -> None:
         """Return to the saved state. Tensors keep their storage, which optimizers refer to."""

@@ -128,6 +128,8 @@ def class_indices(logits: Tensor, targets: Tensor) -> Tensor:
     if targets.is_floating_point():
         is_whole_number = labels == targets.reshape(shape)
         is_valid &= is_whole_number
+    if torch._C._are_functorch_transforms_active():  # vmap can't branch on values, so let the loss reject the label
+        return labels.where(is_valid, logits.shape[1])
     if not is_valid.all():
         raise LabelError("a label is not a class index")
     return labels

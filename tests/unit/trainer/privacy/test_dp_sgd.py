@@ -134,6 +134,21 @@ def test_clipper_matches_naive_per_sample_clipping(module: nn.Module) -> None:
     assert losses.shape == (12,)
 
 
+@pytest.mark.parametrize("label", [7.0, -1.0, 0.5, math.nan])
+def test_default_loss_is_vectorized_and_omits_a_bad_label(label: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    features = points(30)
+    task = Points(features)
+    network = Network(task, 0)
+    targets = (features[:, 0] > 0).float()
+    targets[0] = label
+    expected, _ = PerSampleClipper(task, network).clip_and_sum(features[1:], targets[1:])
+
+    monkeypatch.setattr(PerSampleClipper, "_add_sample", None)
+    totals, losses = PerSampleClipper(task, network, batch_size=30).clip_and_sum(features, targets)
+    assert len(losses) == 29
+    torch.testing.assert_close(totals, expected)
+
+
 def test_sample_with_non_finite_gradient_is_ignored() -> None:
     features = points(5)
     whole, _ = PerSampleClipper(task := Points(features), Network(task, 0)).clip_and_sum(

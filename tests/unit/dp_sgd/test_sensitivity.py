@@ -1,0 +1,173 @@
+"""One sample changes the clipped sum by at most 1, and never the way in which another sample is computed."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from appliance.common.errors import OperatorError
+from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
+from appliance.dp_sgd.epoch import EpochPlan, train_epoch
+from appliance.dp_sgd.vectorized import CHUNK_SIZE
+from appliance.tensors.module_snapshot import ModuleSnapshot
+
+pytestmark = pytest.mark.slow
+
+
+class Through(nn.Module):
+    def __init__(self, function, layer=None):
+        super().__init__()
+        self.function = function
+        self.layer = layer
+
+    def forward(self, rows):
+        return self.function(self, rows)
+
+
+def cnn(*layers):
+    torch.manual_seed(0)
+    pooling = [nn.AdaptiveAvgPool2d(1), nn.Flatten()]
+    return nn.Sequential(nn.Conv2d(2, 4, 3), nn.GroupNorm(2, 4), nn.ReLU(), *pooling, *layers, nn.Linear(4, 3))
+
+
+def sample(value=None, label=1, size=6, dtype=torch.float32):
+    image = torch.randn(1, 2, size, size, dtype=dtype)
+    if value is not None:
+        image[0, 0, 0, 0] = value
+    return image, torch.tensor([label])
+
+
+def clipped_sum(model, samples, batch_size=64):
+    """Return the flat sum, the number of summed samples, and the number of forward passes."""
+    passes = []
+
+    def loss(inputs, target):
+        passes.append(None)
+        return nn.functional.cross_entropy(model(inputs), target)
+
+    clipper = SampleClipper(model, loss, ModuleSnapshot(model), batch_size=batch_size)
+    totals, losses = clipper.clip_and_sum_samples(samples)
+    return torch.cat([total.flatten() for total in totals]).double(), len(losses), len(passes)
+
+
+def path_dependent(_, rows):
+    """Stands for weights that amplify a difference in rounding: each path gives other gradients."""
+    is_real = rows.detach().abs().sum() > 100  # the probe's values are small
+    if torch._C._functorch.is_functorch_wrapped_tensor(rows):
+        return torch.where(is_real, -rows, rows)
+    return rows
+
+
+ODD_SAMPLES = {
+    "ordinary": (sample, True),
+    "NaN": (lambda: sample(torch.nan), False),
+    "infinite": (lambda: sample(torch.inf), False),
+    "bad label": (lambda: sample(label=7), False),
+    "other size": (lambda: sample(size=9), True),
+    "unusable size": (lambda: sample(size=1), False),
+    "other dtype": (lambda: sample(dtype=torch.float64), False),
+    "other layout": (lambda: (sample()[0].to(memory_format=torch.channels_last), torch.tensor([1])), True),
+    "no tensor": (lambda: ("text", torch.tensor([1])), False),
+    "unreadable": (lambda: None, False),
+}
+
+
+@pytest.mark.parametrize("batch_size", [1, 64])
+@pytest.mark.parametrize("kind", ODD_SAMPLES)
+def test_removing_any_sample_changes_the_sum_only_by_its_own_clipped_gradient(kind, batch_size):
+    model = nn.Sequential(Through(path_dependent), *cnn())
+    make, is_usable = ODD_SAMPLES[kind]
+    others = [(10 * sample()[0], torch.tensor([0])) for _ in range(CHUNK_SIZE + 3)]
+    odd = make()
+    without, _, _ = clipped_sum(model, others, batch_size)
+    alone, _, _ = clipped_sum(model, [odd], batch_size)
+
+    for position in (0, 5, CHUNK_SIZE - 1, CHUNK_SIZE, len(others)):
+        whole, count, _ = clipped_sum(model, [*others[:position], odd, *others[position:]], batch_size)
+        assert count == len(others) + is_usable
+        assert (whole - without).norm() <= MAX_GRAD_NORM + 1e-4
+        assert (whole - without - alone).norm() < 1e-4
+
+
+def test_path_dependent_model_would_show_a_fallback():
+    model = nn.Sequential(Through(path_dependent), *cnn())
+    samples = [(10 * sample()[0], torch.tensor([0])) for _ in range(CHUNK_SIZE)]
+    assert (clipped_sum(model, samples)[0] - clipped_sum(model, samples, batch_size=1)[0]).norm() > 0.1
+
+
+def tied():
+    first, second = nn.Linear(4, 4), nn.Linear(4, 4)
+    second.weight = first.weight
+    return nn.Sequential(first, nn.Tanh(), second)
+
+
+def remember(module, rows):
+    module.last = rows.detach()
+    return rows
+
+
+def with_side_reference():
+    layer = nn.Linear(4, 4)
+    weight = layer.weight
+    return Through(lambda _, rows: rows @ weight, layer)
+
+
+@pytest.mark.parametrize(
+    ("make_layer", "is_vectorized"),
+    [
+        (nn.Tanh, True),
+        (tied, True),
+        (lambda: nn.BatchNorm1d(4).eval(), True),
+        (lambda: Through(lambda _, rows: rows - rows.mean(0) / 2), True),
+        (lambda: Through(lambda _, rows: rows, nn.Linear(4, 4)), True),
+        (lambda: Through(remember), False),
+        (lambda: Through(lambda _, rows: rows if rows.sum() > 0 else -rows), False),
+        (lambda: Through(lambda _, rows: rows + 0 * random.random()), False),
+        (lambda: Through(lambda _, rows: rows + 0 * np.random.rand()), False),
+        (lambda: nn.Dropout(1e-12), False),
+        (with_side_reference, False),
+    ],
+)
+def test_vmap_is_used_only_where_it_gives_the_sum_of_single_samples(make_layer, is_vectorized):
+    model = cnn(make_layer())
+    samples = [sample(label=index % 3) for index in range(30)]
+    total, count, passes = clipped_sum(model, samples)
+    assert (passes < count) is is_vectorized
+    torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
+
+
+def run_epoch(model, dataset, noise=1.0):
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    plan = EpochPlan(steps=2, rate=1.0, rows=20, noise=noise)
+    return train_epoch(model, optimizer, dataset, nn.CrossEntropyLoss(), plan)
+
+
+def test_empty_epoch_adds_fresh_noise_and_leaves_the_generators():
+    models = []
+    for _ in range(2):
+        torch.manual_seed(0)
+        model = nn.Linear(100, 100, bias=False)
+        nn.init.zeros_(model.weight)
+        state = torch.get_rng_state()
+        run_epoch(model, [])
+        assert torch.get_rng_state().equal(state)
+        assert model.weight.grad is None
+        assert model.weight.std().item() == pytest.approx(2**0.5 / 20, rel=0.05)
+        models.append(model)
+    assert not models[0].weight.equal(models[1].weight)
+
+
+def test_epoch_omits_bad_samples_and_ignores_pending_gradients():
+    model = nn.Linear(2, 2)
+    model.weight.grad = torch.full((2, 2), torch.nan)
+    omissions = run_epoch(model, [(torch.ones(2), 1), (torch.ones(2), 7), None])
+    assert (omissions.used, omissions.omitted) == (2, 4)
+    assert model.weight.isfinite().all()
+
+
+@pytest.mark.parametrize("layer", [nn.BatchNorm1d(2), nn.BatchNorm1d(2, track_running_stats=False).eval()])
+def test_epoch_refuses_batch_norm_that_uses_a_batchs_statistics(layer):
+    with pytest.raises(OperatorError, match="BatchNorm"):
+        run_epoch(layer, [])
