@@ -34,8 +34,9 @@ from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.protocol.versioning import SIGNED_CHANGES_VERSION
 from appliance.sdk.client import NodeApi
-from appliance.system.files import TRAINER_SERVICE_DIR, prepare_directory
+from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.secret_files import read_secret
+from appliance.trainer.privacy.ledger_lock import lock_ledgers
 from appliance.trainer.privacy.restore_record import RECONCILE_COMMAND, read_record, write_record
 from appliance.trainer.privacy.shortfall import charge_shortfall
 
@@ -248,7 +249,7 @@ def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -
         raise OperatorError("the node has not rejoined yet, so it may not know all studies; see p2pfl-node status")
     studies = api.studies(archived=True)
     with acting_as_owner(directory.parent):
-        record, charged = ledgers.reconcile(directory, config.node, studies)
+        _, charged = ledgers.reconcile(directory, config.node, studies)
     _report_charged(charged)
 
     if not is_confirmed:
@@ -257,7 +258,8 @@ def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -
             "took part in one, subtract its epsilon from the dataset's epsilon in node.toml, and never run it again."
         )
         click.confirm("Update the ledgers?", abort=True)
-    with acting_as_owner(directory.parent):
+    with acting_as_owner(directory.parent), lock_ledgers(directory):
+        record, _ = ledgers.reconcile(directory, config.node, studies)  # the trainer may have written meanwhile
         write_record(directory, record)
     _say("The privacy ledgers are reconciled. This site can take part in new studies.")
 
@@ -281,9 +283,7 @@ def _compare_with_cluster(config: Config, directory: Path) -> None:
             _say(f"Otherwise the trainer will count these studies with their entire budgets: {', '.join(lost)}")
         return
 
-    with acting_as_owner(directory.parent):
-        if not directory.is_dir():  # preparing an existing directory would remove a running trainer's temporary file
-            prepare_directory(directory)
+    with acting_as_owner(directory.parent), lock_ledgers(directory):
         charged = set(charge_shortfall(directory, studies))
         exhausted = read_record(directory).exhausted
     for study in studies:

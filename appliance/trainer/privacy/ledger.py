@@ -23,7 +23,7 @@ from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import RecordedStudy
-from appliance.system.files import write_atomically
+from appliance.system.files import prepare_directory, write_atomically
 from appliance.trainer.privacy.accounting import (
     PrivacyPlan,
     PrivacySpent,
@@ -69,6 +69,7 @@ class Ledger:
         self._studies_on_files: set[Digest] = set()
         self._is_locked = False
         with self.locked():
+            prepare_directory(directory)
             record_paths(directory, data, self._entries, datasets)
 
     @contextlib.contextmanager

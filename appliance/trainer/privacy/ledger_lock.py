@@ -18,7 +18,8 @@ _RETRY_S = 0.05
 @contextlib.contextmanager
 def lock_ledgers(directory: Path) -> Iterator[None]:
     """Exclude all other threads and processes. The lock is not reentrant. Raises StateError."""
-    prepare_directory(directory)
+    if not directory.is_dir():  # preparing an existing directory would remove the holder's temporary file
+        prepare_directory(directory)
     with state_errors("lock", directory):
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
 

@@ -112,8 +112,12 @@ def test_account_that_was_opened_earlier_erases_no_charge(tmp_path):
 
 def test_locked_ledger_grants_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(ledger_lock, "TIMEOUT_S", 0.0)
-    with ledger_lock.lock_ledgers(tmp_path), pytest.raises(StateError, match="locked"):
-        begin(tmp_path)
+    being_written = tmp_path / ".rows.json.abcdefgh.tmp"
+    with ledger_lock.lock_ledgers(tmp_path):
+        being_written.touch()
+        with pytest.raises(StateError, match="locked"):
+            begin(tmp_path)
+        assert being_written.exists()
     assert begin(tmp_path).steps
 
 
