@@ -50,11 +50,12 @@ class PrivateLoop(FederatedLoop):
             raise OperatorError("a private study needs the optimizer in keep; pass keep=[optimizer] to federate")
         for optimizer in self._optimizers:
             private_rules.check_optimizer(optimizer, root)
-        private_rules.check_untrained(root)
         self._evaluate = evaluate
         self._has_evaluated = False
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:  # noqa: ARG002 - no steps
+        private_rules.check_untrained(self._module.root)  # only here does the model become the initial model
+
         store = None
         for round_ in self._rounds(membership):
             work = self._work

@@ -284,12 +284,13 @@ def test_call_outside_the_loop_is_refused_in_a_private_study(new_study):
 
 
 def warm_up(script, *, steps):
+    loop = script.loop(site="absent.sock", study="s")
     script.model(torch.ones(1, 3)).sum().backward()
     if steps:
         script.other = torch.optim.Adam(script.model.parameters())
         script.other.step()
         script.other.zero_grad()
-    script.loop()
+    next(loop)
 
 
 LOOPS = {
@@ -300,7 +301,7 @@ LOOPS = {
     "optimizer in keep": lambda s: s.loop(keep=[]),
     "Generator": lambda s: s.loop(keep=[s.optimizer, torch.Generator()]),
     "GradScaler": lambda s: s.loop(keep=[s.optimizer, torch.amp.GradScaler("cpu")]),
-    "ReduceLROnPlateau": lambda s: (ReduceLROnPlateau(s.optimizer), s.loop()),
+    "ReduceLROnPlateau": lambda s: (ReduceLROnPlateau(s.optimizer), next(s.loop(site="absent.sock", study="s"))),
     "BatchNorm": lambda s: (s.model.train(), s.loop()),
     "lazy": lambda s: (s.model.append(nn.LazyLinear(2)), s.loop()),
     "LBFGS": lambda s: s.loop(keep=[torch.optim.LBFGS(s.model.parameters())]),
