@@ -31,7 +31,8 @@ STATE_LOST = "can't do its personal epochs, because a restore has removed their 
 NOT_APPROVED = "has not finished its personal epochs, because this site has refused the study or no longer approves it"
 NO_MODEL_REMEDY = "This site has only the global model; for one of its own, take part in a new study"
 
-_UNFINISHED_FILE = ".p2pfl-node-personal"
+_UNFINISHED_FILE = "program-output.personal"
+"""In the workspace, under a reserved name that is not hidden, because a backup omits hidden files."""
 _UNFINISHED_MAGIC = b"p2pfl-node unfinished personal epochs 1\n"
 
 

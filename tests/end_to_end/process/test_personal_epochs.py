@@ -5,6 +5,8 @@ import os
 import re
 import shutil
 import signal
+import zipfile
+from pathlib import Path
 
 import pytest
 import torch
@@ -173,7 +175,7 @@ def test_refusal_and_deletion_end_them(cluster, command):
 
 
 @pytest.mark.release
-def test_state_that_a_restore_has_removed_is_named(cluster):
+def test_state_that_a_restore_has_removed_is_named(cluster, tmp_path):
     run = Run(cluster, "restored", held=[3])
     pid = run.wait_in(3)
     until(lambda: "personal epochs" in run.notes(), "the status names them")
@@ -181,6 +183,12 @@ def test_state_that_a_restore_has_removed_is_named(cluster):
     until(lambda: has_ended(pid), "the script ends")
     [pending] = cluster.work_dir.rglob("restored.personal")
     shutil.rmtree(pending.parent)
+    cluster.invoke("backup", str(tmp_path / "backup.zip"))
+    with zipfile.ZipFile(tmp_path / "backup.zip") as backup:
+        saved = {Path(name).name for name in backup.namelist() if "programs/restored-" in name}
+    for path in cluster.work_dir.rglob("programs/restored-*/*"):
+        if path.is_file() and path.name not in saved:
+            path.unlink()
     restart_trainer(cluster)
 
     until(lambda: "a restore has" in run.notes(), "the status names the cause")
