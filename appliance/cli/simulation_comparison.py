@@ -83,11 +83,11 @@ def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec) -> 
         yield "No model is called better, because a mean has no interval. Let evaluate return an accuracy, or scores."
         return
 
-    verdicts = {name: compare_models(site, tested) for name, site in sites.items()}
+    verdicts = {name: compare_models(site, tested) for name, site in sites.items() if not site.has_few_persons}
     for pair in PAIRS:
         clauses = []
         for verdict, words in (("better", "better"), ("worse", "worse"), ("unclear", "not clearly different")):
-            if names := [name for name in sites if verdicts[name].get(pair) == verdict]:
+            if names := [name for name in verdicts if verdicts[name].get(pair) == verdict]:
                 clauses.append(f"{words} at {', '.join(names)}")
         if clauses:
             model, baseline = pair

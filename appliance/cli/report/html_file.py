@@ -29,7 +29,7 @@ _TEMPLATE = """<!doctype html>
 </head>
 <body>
 <main aria-busy="true"></main>
-<noscript><p>This report needs JavaScript. The CSV files beside it have the same tables.</p></noscript>
+<noscript><p>This report needs JavaScript. If it has CSV files beside it, they have the same tables.</p></noscript>
 <script type="application/json" id="snapshot">{snapshot}</script>
 <script type="module">{script}</script>
 </body>
