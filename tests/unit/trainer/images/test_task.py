@@ -163,6 +163,15 @@ def test_differential_privacy_rejects_patients_and_batch_norm(options, error):
 
 
 @pytest.mark.usefixtures("sites")
+def test_private_draft_with_pretrained_weights_passes_the_check():
+    network = build_network(ImageOptions(("a", "b")), None)
+    save_file(network.state_dict(), "resnet18.safetensors")
+    run("study", "new", "s", "--weights", "resnet18.safetensors", "--size", "32", "--epsilon", "8", *CONFIG)
+    assert load_study(Path("s.toml")).privacy.epsilon == 8
+    run("check", "s.toml", *CONFIG)
+
+
+@pytest.mark.usefixtures("sites")
 def test_augmentation_changes_only_training_and_resumes_exactly_with_any_workers():
     run("study", "new", "s", *SMALL, *CONFIG)
     edit("s", r'\["crop"\]', '["crop", "flip", "vertical-flip", "rotate", "color"]')
