@@ -25,7 +25,8 @@ from appliance.tensors.backward_pass import compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import CPU, Nested, map_tensors, tensors_in
 
-CHUNK_SIZE = 24
+CHUNK_SIZE = 36
+"""Most Poisson batches of about 32 or 64 samples need one or two chunks."""
 
 # These bound a chunk's memory. Beyond them, the arithmetic outweighs the overhead that vmap saves.
 _MAX_PARAMETERS = 2**19
