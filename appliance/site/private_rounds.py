@@ -37,6 +37,7 @@ class BeginRequest(Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         id: the reply repeats it, so that the late reply to an interrupted request never counts for another.
         rows: the true number of training samples. Only a study's first request uses it.
+        is_inquiry: whether to ask only if the budget covers the round. The reply then allows no steps.
     """
 
     id: Annotated[str, Meta(max_length=32)]
@@ -44,14 +45,15 @@ class BeginRequest(Struct, frozen=True, forbid_unknown_fields=True):
     round: Round
     recorded_studies: tuple[RecordedStudy, ...]
     rows: SampleCount
+    is_inquiry: bool = False
 
 
 class Grant(Struct, frozen=True, tag=True):
-    """Allows one attempt at a round. For ``train``, the ledger has already been charged.
+    """Allows one attempt at a round. If it has steps, the ledger has already been charged.
 
     Attributes:
         rows: the noisy number of training samples.
-        steps: the DP-SGD steps of all the round's epochs; 0 unless the work trains.
+        steps: the DP-SGD steps of all the round's epochs; 0 unless the work trains, and for an inquiry.
         rate: the Poisson sampling rate.
         noise: the noise multiplier.
         epsilon: what the study has spent at this site, with this attempt.
@@ -103,8 +105,8 @@ def require_ledger() -> None:
     _connect().close()
 
 
-def begin(work: Work, rows: int) -> Grant:
-    """Have the ledger allow an attempt at this work, which must not be an initial model. Training is always charged.
+def begin(work: Work, rows: int, *, is_inquiry: bool = False) -> Grant:
+    """Have the ledger allow an attempt at this work, which must not be an initial model. Steps are always charged.
 
     Raises:
         PrivacyError: the budget is spent.
@@ -120,6 +122,7 @@ def begin(work: Work, rows: int) -> Grant:
         "round": order.round,
         "recorded_studies": order.recorded_studies,
         "rows": rows,
+        "is_inquiry": is_inquiry,
     }
     outcome = _ask(msgspec.convert(request, BeginRequest))
     if isinstance(outcome, Grant):

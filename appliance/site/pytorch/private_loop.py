@@ -1,6 +1,7 @@
 """The loop of ``federate`` in a study with ``privacy.mechanism = "dp-sgd"``."""
 
 import contextlib
+import functools
 import logging
 from collections.abc import Iterator
 
@@ -87,14 +88,13 @@ class PrivateLoop(FederatedLoop):
         self._evaluate_locally(work, f"the global model before round {round_.number}")
         if self._must_end(0.0):
             return
-        grant = self._begin(work)
-        if grant is None:
+        if self._begin(work, is_inquiry=True) is None:
             return
 
         attempt = PrivateRound(
             self._module,
             self._optimizers,
-            grant,
+            functools.partial(private_rounds.begin, work, self._train_samples),
             self._notices,
             epochs=round_.epochs,
             batch_size=work.study["training"]["batch_size"],
@@ -112,16 +112,16 @@ class PrivateLoop(FederatedLoop):
         store.save(round_.number)
         self._send_notices()
         try:
-            private_rounds.submit(work, grant, self._module.state_dict())
+            private_rounds.submit(work, attempt.grant, self._module.state_dict())
         except OperatorError:  # such as NaN weights, with which the optimizer's state would spoil all later rounds
             store.remove(round_.number)
             raise
         self._state_round = round_.number
 
-    def _begin(self, work: Work) -> Grant | None:
+    def _begin(self, work: Work, *, is_inquiry: bool = False) -> Grant | None:
         """Fail the work and return None if the ledger refuses. An exit would only make the trainer start the script."""
         try:
-            return private_rounds.begin(work, self._train_samples)
+            return private_rounds.begin(work, self._train_samples, is_inquiry=is_inquiry)
         except PrivacyError as error:
             work.fail(str(error), "privacy")
         except OperatorError as error:

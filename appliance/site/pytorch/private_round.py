@@ -1,8 +1,9 @@
 """One charged attempt at a round of a private study: what ``train_private`` may do, and what may be submitted."""
 
 import contextlib
+import functools
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar, NoReturn
 
 import torch
@@ -23,7 +24,6 @@ class PrivateRound:
 
     Attributes:
         current: the round whose epoch the script's loop is in; None outside the loop's body.
-        plan: what the grant allows for one call.
     """
 
     current: ClassVar["PrivateRound | None"] = None
@@ -32,16 +32,17 @@ class PrivateRound:
         self,
         module: ScriptModule,
         optimizers: Sequence[Optimizer],
-        grant: Grant,
+        charge: Callable[[], Grant],
         notices: Notices,
         *,
         epochs: int,
         batch_size: int,
         train_samples: int,
     ) -> None:
-        """The model must be the round's global model."""
+        """The model must be the round's global model. ``charge`` is called at most once."""
         self.notices = notices
-        self.plan = EpochPlan(steps=grant.steps // epochs, rate=grant.rate, rows=grant.rows, noise=grant.noise)
+        self._charge = charge
+        self._epochs = epochs
         self._module = module
         self._optimizers = optimizers
         self._batch_size = batch_size
@@ -50,6 +51,17 @@ class PrivateRound:
         self._calls = 0
         self._is_in_call = False
         self._problem = ""
+
+    @functools.cached_property
+    def grant(self) -> Grant:
+        """The first use charges the ledger, so a script that is refused before its first step spends nothing."""
+        return self._charge()
+
+    @property
+    def plan(self) -> EpochPlan:
+        """What the grant allows for one call."""
+        grant = self.grant
+        return EpochPlan(steps=grant.steps // self._epochs, rate=grant.rate, rows=grant.rows, noise=grant.noise)
 
     @contextlib.contextmanager
     def epoch(self) -> Iterator[None]:

@@ -41,7 +41,9 @@ class ScriptAccount:
             account = PrivacyAccount(ledger, study, train_size=request.rows, validation_size=0)
             account.begin_round(request.round, request.recorded_studies)
             steps = 0
-            if request.kind == TRAINING_ROUND:
+            if request.kind == TRAINING_ROUND and request.is_inquiry:
+                account.check_round_budget()
+            elif request.kind == TRAINING_ROUND:
                 account.charge_attempt()
                 steps = account.plan.steps
 

@@ -41,7 +41,8 @@ class Ledger:
         with channel, channel.makefile("rb") as lines:
             for line in lines:
                 request = request_decoder.decode(line)
-                self.kinds.append(request.kind)
+                if not request.is_inquiry:
+                    self.kinds.append(request.kind)
                 epsilon = 0.1 + self.kinds.count("train")
                 outcome = Grant(rows=NOISY_ROWS, steps=STEPS, rate=1.0, noise=self.noise, epsilon=epsilon)
                 if self.is_spent:
@@ -146,6 +147,13 @@ def test_repeated_round_is_charged_again_and_starts_from_the_same_state(new_stud
 
     assert ledger.kinds.count("train") == 5
     assert are_close(once.final, twice.final)
+
+
+def test_refused_call_spends_nothing(new_study, ledger):
+    with pytest.raises(OperatorError, match="batch_size"):
+        Script().run(new_study(), body=lambda script: script.train(batch_size=1))
+
+    assert "train" not in ledger.kinds
 
 
 def test_spent_budget_fails_the_work_without_an_epoch_or_an_exit(new_study, ledger):

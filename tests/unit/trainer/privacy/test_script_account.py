@@ -43,8 +43,8 @@ def quick_calibration(monkeypatch):
     monkeypatch.setattr(ledger, "calibrate_plan", calibrate)
 
 
-def begin(directory, kind="train", *, rows=1000, recorded=(), datasets=DATASETS):
-    request = BeginRequest(id="", kind=kind, round=5, recorded_studies=recorded, rows=rows)
+def begin(directory, kind="train", *, rows=1000, recorded=(), datasets=DATASETS, is_inquiry=False):
+    request = BeginRequest(id="", kind=kind, round=5, recorded_studies=recorded, rows=rows, is_inquiry=is_inquiry)
     return ScriptAccount(directory, STUDY, lambda: datasets).begin(request)
 
 
@@ -65,6 +65,16 @@ def test_each_attempt_at_one_round_is_charged_until_the_budget_is_spent(tmp_path
         begin(tmp_path)
     assert begin(tmp_path, "judge").epsilon == second.epsilon
     assert charged(tmp_path) == 2
+
+
+def test_inquiry_is_free_allows_no_steps_and_is_refused_once_the_budget_is_spent(tmp_path):
+    assert begin(tmp_path, is_inquiry=True).steps == 0
+    assert charged(tmp_path) == 0
+
+    begin(tmp_path)
+    begin(tmp_path)
+    with pytest.raises(PrivacyError):
+        begin(tmp_path, is_inquiry=True)
 
 
 def test_dataset_limit_applies_as_of_each_request(tmp_path):
