@@ -38,7 +38,7 @@ _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12
 _MAX_SHOWN_IN_DIRECTORY = 3
 _INITIAL_MODEL_NOTE = (
-    "all members get the initial weights and buffers of the site that starts the study, except those in local=, so "
+    "all members get the initial weights and buffers of the site that starts the study{exception}, so "
     "they must not come from its data or from a private checkpoint"
 )
 
@@ -268,7 +268,8 @@ def report_left_out(draft: Draft, study: Study) -> Iterator[tuple[str, str]]:
 def _print_summary(draft: Draft, study: Study, out: Path, cluster: StartCheck | None) -> None:
     lines = [*draft.report, *report_left_out(draft, study)]
     if isinstance(task_type(study.task), Script) and not study.initial:
-        lines.append(("initial", _INITIAL_MODEL_NOTE))
+        exception = "" if study.is_private_script else ", except those in local="
+        lines.append(("initial", _INITIAL_MODEL_NOTE.format(exception=exception)))
     if cluster is None:
         lines.append(("assumes", _describe_assumptions(study)))
     if is_given("label"):

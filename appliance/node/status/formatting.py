@@ -336,7 +336,7 @@ def _compare_with_best(status: Status) -> str:
     evaluated = status.judged
     best = status.best
     if any(study.is_without_metrics for study in status.studies if study.name == status.study):
-        return "The script reports no metrics."
+        return "The script shares no metrics."
     if evaluated is None:
         return _NOT_EVALUATED_TEXT
     # Version 1 may be untrained too, if the first round only collected statistics of the sites' data.

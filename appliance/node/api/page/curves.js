@@ -338,7 +338,7 @@ export function valueTable(study, points, metrics) {
 
 export function noCurveReason(study) {
   if (study.only_judges) return "This study only evaluates a model, so it has no learning curve.";
-  if (study.is_without_metrics) return "The script reports no metrics, so the study has no learning curve.";
+  if (study.is_without_metrics) return "The script shares no metrics, so the study has no learning curve.";
 
   const isFinished = study.state === "finished";
   if (isFinished && !study.trained_rounds) return "This study ended before its first round.";
