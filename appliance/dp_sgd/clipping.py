@@ -1,17 +1,21 @@
 """Per-sample gradient clipping."""
 
 import math
-from collections.abc import Hashable, Iterable
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
 
+from appliance.dp_sgd.secure_random import SecureRandom
+from appliance.dp_sgd.slots import Chunk, draw_chunks
 from appliance.dp_sgd.vectorized import (
-    CHUNK_SIZE,
+    MIN_BATCH_SIZE,
     Sample,
     SampleLoss,
     VectorizedGradients,
+    choose_chunk_size,
     find_signature,
     is_vectorizable,
 )
@@ -25,9 +29,11 @@ MAX_GRAD_NORM = 0.99
 OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
 """Failures of the machine, for which no sample is omitted."""
 
+_Result = TypeVar("_Result")
+
 
 @dataclass(slots=True)
-class _Chunk:
+class _Group:
     """The samples of one signature that wait for vmap, and the indices of the parameters that they reach."""
 
     function: VectorizedGradients
@@ -55,6 +61,7 @@ class SampleClipper:
         *,
         batch_size: float = 1,
         raise_errors: bool = False,
+        rng: SecureRandom | None = None,
     ) -> None:
         """Prepare to clip the gradients of ``sample_loss``.
 
@@ -62,17 +69,20 @@ class SampleClipper:
             snapshot: covers all that ``sample_loss`` may write to.
             batch_size: the expected size, which must be public. In small batches, each sample runs alone.
             raise_errors: whether to raise a sample's exception, which is not private.
+            rng: draws the samples' slots.
         """
         self._sample_loss = sample_loss
         self._snapshot = snapshot
         self._raise_errors = raise_errors
+        self._rng = rng or SecureRandom()
         self.parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self.with_gradient: set[int] = set()
         self.omitted = 0
         self.first_error: Exception | None = None
 
         self._vectorized: VectorizedGradients | None = None
-        if batch_size >= CHUNK_SIZE / 2 and is_vectorizable(model):
+        self._chunk_size = choose_chunk_size(batch_size)
+        if batch_size >= MIN_BATCH_SIZE and is_vectorizable(model):
             self._vectorized = VectorizedGradients(model, sample_loss, snapshot)
 
     def clip_and_sum_samples(self, samples: Iterable[Sample | None]) -> tuple[list[Tensor], Tensor]:
@@ -85,87 +95,83 @@ class SampleClipper:
         self._snapshot.save()
 
         # Probed again in each step: a kept result would depend on the step in which a signature was first drawn.
-        chunks: dict[Hashable, _Chunk | None] = {}
+        groups: dict[Hashable, _Group | None] = {}
         for sample in samples:
             if sample is None:
                 self._omit()
                 continue
 
-            chunk = self._find_chunk(chunks, sample)
-            if chunk is None:
+            group = self._find_group(groups, sample)
+            if group is None:
                 losses += self._add_sample(totals, sample)
-                continue
+            else:
+                group.samples.append(sample)
 
-            chunk.samples.append(sample)
-            if len(chunk.samples) == CHUNK_SIZE:
-                losses += self._add_chunk(totals, chunk)
-                chunk.samples.clear()
-
-        for chunk in chunks.values():
-            if chunk is not None and chunk.samples:
-                losses += self._add_chunk(totals, chunk)
+        for group in groups.values():
+            if group is not None:
+                losses += self._add_group(totals, group)
 
         if not losses:
             return totals, torch.zeros(0)
         return totals, torch.stack(losses)
 
-    def _find_chunk(self, chunks: dict[Hashable, _Chunk | None], sample: Sample) -> _Chunk | None:
-        """Return the chunk for a sample's signature, or None if such samples run alone."""
+    def _find_group(self, groups: dict[Hashable, _Group | None], sample: Sample) -> _Group | None:
+        """Return the group for a sample's signature, or None if such samples run alone."""
         if self._vectorized is None:
             return None
         signature = find_signature(sample)
         if signature is None:
             return None
 
-        if signature not in chunks:
+        if signature not in groups:
             try:
                 reached = self._vectorized.probe(sample)
             except OUT_OF_MEMORY:
                 raise
             except Exception:  # vmap does not support the model, or the model rejects the synthetic values
                 reached = None
-            chunks[signature] = None if reached is None else _Chunk(function=self._vectorized, reached=reached)
-        return chunks[signature]
+            groups[signature] = None if reached is None else _Group(function=self._vectorized, reached=reached)
+        return groups[signature]
 
-    def _add_chunk(self, totals: list[Tensor], chunk: _Chunk) -> list[Tensor]:
-        """Add the clipped gradients of a chunk's samples to ``totals``. Return the losses of those not omitted."""
-        count = len(chunk.samples)
-        try:
-            gradients, losses = chunk.function.compute(chunk.samples)
-        except OUT_OF_MEMORY:
-            raise
-        except Exception as error:  # a user's code may raise anything
-            if count == 1 and self._raise_errors:
-                return self._add_sample(totals, chunk.samples[0])  # its error is clearer without vmap
-            if count == 1:
+    def _add_group(self, totals: list[Tensor], group: _Group) -> list[Tensor]:
+        """Add the clipped gradients of a group's samples to ``totals``. Return the losses of those not omitted."""
+        losses: list[Tensor] = []
+
+        def compute(chunk: Chunk) -> tuple[list[Tensor], Tensor]:
+            gradients, chunk_losses = group.function.compute([group.samples[index] for index in chunk.fill()])
+            occupied = torch.tensor(list(chunk.occupants))
+            return [rows.index_select(0, occupied) for rows in gradients], chunk_losses[occupied]
+
+        def on_failure(index: int, error: Exception) -> None:
+            if self._raise_errors:  # the error is clearer without vmap
+                losses.extend(self._add_sample(totals, group.samples[index]))
+            else:
                 self._omit(error)
-                return []
-            return self._add_halves(totals, chunk)
 
+        chunks = draw_chunks(len(group.samples), self._chunk_size, self._rng)
+        for gradients, chunk_losses in compute_chunks(chunks, compute, on_failure):
+            is_added = self._add_rows(totals, gradients)
+            losses.extend(chunk_losses[is_added])
+            if is_added.any():
+                self.with_gradient.update(group.reached)
+        return losses
+
+    def _add_rows(self, totals: list[Tensor], gradients: list[Tensor]) -> Tensor:
+        """Clip the gradients, which have a row for each sample, and add them to ``totals``. Return which are finite."""
         parameter_norms = [l2_norm(rows, dim=1) for rows in gradients]
-        norms = l2_norm(torch.stack(parameter_norms), dim=0)[:count]
+        norms = l2_norm(torch.stack(parameter_norms), dim=0)
         is_finite = norms.isfinite()
-        omitted = count - int(is_finite.sum())
+        omitted = len(norms) - int(is_finite.sum())
         for _ in range(omitted):
             self._omit()
 
         factors = clipping_factors(norms)[:, None]
         for total, rows in zip(totals, gradients, strict=True):
-            clipped = rows[:count] * factors  # unlike a matrix product, never in reduced precision
+            clipped = rows * factors  # unlike a matrix product, never in reduced precision
             if omitted:
                 clipped = torch.where(is_finite[:, None], clipped, 0.0)
             total.add_(clipped.sum(dim=0).view(total.shape))
-
-        if omitted < count:
-            self.with_gradient.update(chunk.reached)
-        return list(losses[:count][is_finite])
-
-    def _add_halves(self, totals: list[Tensor], chunk: _Chunk) -> list[Tensor]:
-        """Isolate the samples that fail a chunk. The others still go through the same kernels, at the same size."""
-        middle = len(chunk.samples) // 2
-        first = self._add_chunk(totals, replace(chunk, samples=chunk.samples[:middle]))
-        second = self._add_chunk(totals, replace(chunk, samples=chunk.samples[middle:]))
-        return first + second
+        return is_finite
 
     def _add_sample(self, totals: list[Tensor], sample: Sample) -> list[Tensor]:
         """Add a sample's clipped gradient to ``totals``. Return its loss, or nothing if it is omitted."""
@@ -212,6 +218,27 @@ class SampleClipper:
         self.omitted += 1
         if self.first_error is None:
             self.first_error = error
+
+
+def compute_chunks(
+    chunks: list[Chunk], compute: Callable[[Chunk], _Result], on_failure: Callable[[int, Exception], None]
+) -> Iterator[_Result]:
+    """Yield the results of chunks. One that fails is halved, until ``on_failure`` gets a single sample's index."""
+    pending = list(chunks)
+    while pending:
+        chunk = pending.pop()
+        try:
+            result = compute(chunk)
+        except OUT_OF_MEMORY:
+            raise
+        except Exception as error:  # a user's code may raise anything
+            if len(chunk.occupants) == 1:
+                (index,) = chunk.occupants.values()
+                on_failure(index, error)
+            else:
+                pending += chunk.halve()
+        else:
+            yield result
 
 
 def clipping_factors(norms: Tensor) -> Tensor:

@@ -22,6 +22,11 @@ class SecureRandom:
         angle = 2 * math.pi * self._uniform(pairs)
         return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
 
+    def integers(self, count: int, bound: int) -> NDArray[np.int64]:
+        """Return independent, nearly uniform integers from 0 to ``bound - 1``."""
+        bits = np.frombuffer(self._random_bytes(8 * count), np.uint64)
+        return (bits % np.uint64(bound)).astype(np.int64)
+
     def poisson_sample(self, num_samples: int, sample_rate: float) -> NDArray[np.int64]:
         """Return the sorted indices of a Poisson sample, which includes each index independently with ``sample_rate``.
 

@@ -4,14 +4,12 @@ Its kernels round differently from those for one sample, and crafted weights can
 gradient. No sample may therefore decide how another one is computed:
 
 - The path depends only on the model and on the sample's own signature, which is probed with synthetic values.
-- A chunk has one signature and a fixed size. It is filled with copies of its first sample, so it fails exactly if one
-  of its samples fails.
+- A chunk has one signature and a fixed size, and each sample has an independent slot in it (see ``slots``).
 - The computation draws no random numbers. Otherwise a sample could fail in one attempt and pass in the next, and
   another sample would decide how many attempts it gets.
-
-The rounding may still depend on a sample's position in its chunk, as in ghost clipping.
 """
 
+import math
 import random
 import warnings
 from collections.abc import Callable, Hashable, Sequence
@@ -25,10 +23,11 @@ from appliance.tensors.backward_pass import compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import CPU, Nested, map_tensors, tensors_in
 
-CHUNK_SIZE = 36
-"""Most Poisson batches of about 32 or 64 samples need one or two chunks."""
+MIN_BATCH_SIZE = 18
+"""In smaller batches, the probe and the empty slots cost more than vmap saves."""
 
 # These bound a chunk's memory. Beyond them, the arithmetic outweighs the overhead that vmap saves.
+_MAX_CHUNK_SIZE = 32
 _MAX_PARAMETERS = 2**19
 _MAX_SAMPLE_ELEMENTS = 2**14
 
@@ -47,6 +46,12 @@ def is_vectorizable(model: nn.Module) -> bool:
     if any(parameter.device != CPU for parameter in parameters):
         return False
     return not any(_is_compiled(module) for module in model.modules())
+
+
+def choose_chunk_size(batch_size: float) -> int:
+    """Return the number of slots for an expected batch size. More slots need fewer calls, but more stay empty."""
+    size = math.ceil(1.5 * math.sqrt(batch_size))
+    return min(size, _MAX_CHUNK_SIZE)
 
 
 def _is_compiled(module: nn.Module) -> bool:
@@ -99,10 +104,9 @@ class VectorizedGradients:
         # vmap loops over the samples for such an operator, which is still correct.
         warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
 
-    def compute(self, samples: Sequence[Sample], size: int = CHUNK_SIZE) -> tuple[list[Tensor], Tensor]:
-        """Return each parameter's gradients, flattened to ``size`` rows, and the losses. The samples come first."""
-        copies = [samples[0]] * (size - len(samples))
-        chunk = _stack([*samples, *copies])
+    def compute(self, samples: Sequence[Sample]) -> tuple[list[Tensor], Tensor]:
+        """Return each parameter's gradients, flattened to one row for each sample, and the losses."""
+        chunk = _stack(samples)
         differentiate = torch.func.grad_and_value(self._functional_loss)
         vectorized = torch.func.vmap(differentiate, in_dims=(None, 0), randomness="error")
         try:
@@ -110,7 +114,7 @@ class VectorizedGradients:
                 gradients, losses = vectorized(self._parameters, chunk)
         finally:
             self._snapshot.restore()
-        return [gradients[name].reshape(size, -1) for name in self._parameters], losses
+        return [gradients[name].reshape(len(samples), -1) for name in self._parameters], losses
 
     def _functional_loss(self, parameters: dict[str, Any], sample: Sample) -> Tensor:
         loss: Tensor = torch.func.functional_call(self._module, parameters, sample)
@@ -136,7 +140,7 @@ class VectorizedGradients:
         finally:
             self._snapshot.restore()
 
-        gradients, _ = self.compute([synthetic], size=1)
+        gradients, _ = self.compute([synthetic])
         for rows, reference in zip(gradients, expected, strict=True):
             if not _agrees(rows[0], reference):
                 return None

@@ -10,7 +10,6 @@ from torch import nn
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
 from appliance.dp_sgd.epoch import EpochPlan, train_epoch
-from appliance.dp_sgd.vectorized import CHUNK_SIZE
 from appliance.tensors.module_snapshot import ModuleSnapshot
 
 pytestmark = pytest.mark.slow
@@ -79,12 +78,12 @@ ODD_SAMPLES = {
 def test_removing_any_sample_changes_the_sum_only_by_its_own_clipped_gradient(kind, batch_size):
     model = nn.Sequential(Through(path_dependent), *cnn())
     make, is_usable = ODD_SAMPLES[kind]
-    others = [(10 * sample()[0], torch.tensor([0])) for _ in range(CHUNK_SIZE + 3)]
+    others = [(10 * sample()[0], torch.tensor([0])) for _ in range(20)]
     odd = make()
     without, _, _ = clipped_sum(model, others, batch_size)
     alone, _, _ = clipped_sum(model, [odd], batch_size)
 
-    for position in (0, 5, CHUNK_SIZE - 1, CHUNK_SIZE, len(others)):
+    for position in (0, 5, len(others)):
         whole, count, _ = clipped_sum(model, [*others[:position], odd, *others[position:]], batch_size)
         assert count == len(others) + is_usable
         assert (whole - without).norm() <= MAX_GRAD_NORM + 1e-4
@@ -93,7 +92,7 @@ def test_removing_any_sample_changes_the_sum_only_by_its_own_clipped_gradient(ki
 
 def test_path_dependent_model_would_show_a_fallback():
     model = nn.Sequential(Through(path_dependent), *cnn())
-    samples = [(10 * sample()[0], torch.tensor([0])) for _ in range(CHUNK_SIZE)]
+    samples = [(10 * sample()[0], torch.tensor([0])) for _ in range(20)]
     assert (clipped_sum(model, samples)[0] - clipped_sum(model, samples, batch_size=1)[0]).norm() > 0.1
 
 
