@@ -16,6 +16,7 @@ from msgspec import UNSET, Meta, Struct
 
 from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.common.ids import Digest, Round
+from appliance.common.private_process import LEDGER_VARIABLE
 from appliance.protocol.model_metadata import TRAINING_ROUND, SampleCount
 from appliance.site.client import Site
 from appliance.site.connection import FailureKind
@@ -23,8 +24,6 @@ from appliance.site.payloads import to_number
 from appliance.site.work import Result, Work
 from appliance.site.work_orders import RecordedStudy, WorkOrder
 
-LEDGER_VARIABLE = "P2PFL_LEDGER"
-"""``DESCRIPTOR:INODE`` of the inherited socket. A child process may have another file under that descriptor."""
 _NO_LEDGER = (
     "this study trains with differential privacy, so its script must run in the process that p2pfl-node trainer, "
     "check or simulate has started; don't start it yourself, or through a launcher"

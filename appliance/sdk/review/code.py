@@ -75,9 +75,14 @@ def script_rules(study: Study) -> Iterator[str]:
         "seeded random_split breaks this rule, because one more row reshuffles both sets. So does oversampling."
     )
     yield "No state may pass between samples through the dataset, a transform, the loss or a global variable."
+    yield "Neither evaluate nor the loop's body may leave values from rows where the model or the loss reads them."
     yield (
         "The initial model must not depend on the data or on evaluate: no warm-up, no initialization from rows, and "
         "no checkpoint that was trained on them."
+    )
+    yield (
+        "BatchNorm must be in eval() mode before any forward pass on rows, even a check of shapes. Otherwise the "
+        "initial model holds their statistics."
     )
     yield (
         "The schedule must not depend on the data or on evaluate: no early stopping, and no learning rate that "

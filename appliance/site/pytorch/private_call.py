@@ -59,7 +59,9 @@ def train_private(
         with attempt.call():
             network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
             attempt.check_arguments(network, optimizer, len(train_set), batch_size)
-            omissions = train_epoch(network, optimizer, train_set, _Loss(loss_fn), attempt.plan)
+            loss = _Loss(loss_fn)
+            attempt.loss_modules = loss.named
+            omissions = train_epoch(network, optimizer, train_set, loss, attempt.plan)
             if is_simulated():  # on a node, crafted weights could make all samples fail but one
                 _require_gradients(omissions)
             _add_notices(attempt.notices, train_set, omissions)

@@ -53,6 +53,7 @@ class PrivateLoop(FederatedLoop):
             private_rules.check_optimizer(optimizer, root)
         self._evaluate = evaluate
         self._has_evaluated = False
+        self._loss_modules: list[nn.Module] = []
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:  # noqa: ARG002 - no steps
         private_rules.check_untrained(self._module.root)  # only here does the model become the initial model
@@ -106,6 +107,7 @@ class PrivateLoop(FederatedLoop):
                 return
             with attempt.epoch():
                 yield epoch
+            self._loss_modules = attempt.loss_modules
             self._module.root.zero_grad()  # those of the script's own ``backward`` have no noise, and must not be kept
 
         # Saved first, because the node does not ask again for a round whose update it has.
@@ -156,7 +158,7 @@ class PrivateLoop(FederatedLoop):
     def _undoing_changes(self) -> Iterator[None]:
         """Undo the block's changes to whatever training uses. A refusal would reveal that there was one."""
         root = self._module.root
-        snapshot = ModuleSnapshot(root, *private_rules.find_modules(self._evaluate))
+        snapshot = ModuleSnapshot(root, *self._loss_modules, *private_rules.find_modules(self._evaluate))
         trainable = [(parameter, parameter.requires_grad) for parameter in root.parameters()]
         kept = b"".join(self._kept.encode())
         try:

@@ -24,6 +24,7 @@ class PrivateRound:
 
     Attributes:
         current: the round whose epoch the script's loop is in; None outside the loop's body.
+        loss_modules: the modules that the latest call's loss function names.
     """
 
     current: ClassVar["PrivateRound | None"] = None
@@ -41,6 +42,7 @@ class PrivateRound:
     ) -> None:
         """The model must be the round's global model. ``charge`` is called at most once."""
         self.notices = notices
+        self.loss_modules: list[nn.Module] = []
         self._charge = charge
         self._epochs = epochs
         self._module = module
@@ -140,7 +142,9 @@ class PrivateRound:
         raise OperatorError(problem)
 
     def _digest_tensors(self) -> dict[str, tuple[object, ...]]:
-        return {name: _digest(tensor) for name, tensor in self._module.tensors().items()}
+        buffers = dict(self._module.root.named_buffers())  # the state dict omits those that are not persistent
+        tensors = buffers | self._module.tensors()
+        return {name: _digest(tensor) for name, tensor in tensors.items()}
 
 
 def _digest(tensor: Tensor) -> tuple[object, ...]:

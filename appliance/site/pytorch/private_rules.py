@@ -7,6 +7,7 @@ import contextlib
 import functools
 import gc
 import inspect
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -18,9 +19,11 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 
 from appliance.common.errors import OperatorError
+from appliance.common.private_process import stepped_optimizers
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
 
 _CLASS_WEIGHTS = ("weight", "pos_weight")
+_WEIGHTED_LOSS = re.compile(r"cross_entropy|nll_loss|margin_loss|(CrossEntropy|NLL|BCE|BCEWithLogits|Margin)Loss")
 
 
 def refuse(what: str, reason: str, remedy: str) -> OperatorError:
@@ -78,7 +81,9 @@ def check_loss(loss_fn: object, model: nn.Module) -> None:
             if loss_fn.keywords.get(name) is not None:
                 raise _refuse_class_weights(f"{name}= in loss_fn")
 
-    for value in _find_named_values(loss_fn):
+    for value in _find_values(loss_fn):
+        if name := _find_weight_keyword(value):
+            raise _refuse_class_weights(f"{name}= in loss_fn")
         if isinstance(value, nn.Parameter):
             _check_inside([value], model, "loss_fn")
         elif isinstance(value, nn.Module):
@@ -89,7 +94,7 @@ def check_loss(loss_fn: object, model: nn.Module) -> None:
 
 def find_modules(function: object) -> list[nn.Module]:
     """Return the modules whose state a function may change, as far as it names them, such as a loss in a lambda."""
-    return [value for value in _find_named_values(function) if isinstance(value, nn.Module)]
+    return [value for value in _find_values(function) if isinstance(value, nn.Module)]
 
 
 def check_dataset(dataset: Any) -> None:
@@ -137,7 +142,7 @@ def check_untrained(model: nn.Module) -> None:
         if issubclass(kind, Optimizer) and trains_model(each) and _has_stepped(each):
             has_trained = True
 
-    if has_trained:
+    if has_trained or stepped_optimizers:
         raise refuse(
             "a model or an optimizer that has trained before the loop",
             "it holds gradients without noise",
@@ -162,7 +167,7 @@ def _check_inside(parameters: Iterable[torch.Tensor], model: nn.Module, owner: s
 
 
 def _check_class_weights(module: nn.Module) -> None:
-    if not isinstance(module, _Loss):
+    if not isinstance(module, _Loss) and not _find_weight_keyword(inspect.getattr_static(module, "forward")):
         return
     for name in _CLASS_WEIGHTS:
         value = getattr(module, name, None)
@@ -170,21 +175,52 @@ def _check_class_weights(module: nn.Module) -> None:
             raise _refuse_class_weights(f"{name}= in {type(module).__name__}")
 
 
+def _find_weight_keyword(function: object) -> str:
+    """Return the keyword for class weights in a function that calls one of PyTorch's losses; empty if there is none."""
+    if not inspect.isfunction(function):
+        return ""
+    if function.__globals__.get("__name__", "").startswith("torch."):  # it passes on its own default, None
+        return ""
+
+    code = function.__code__
+    if not any(_WEIGHTED_LOSS.search(name) for name in code.co_names):
+        return ""
+
+    for constant in code.co_consts:
+        for name in _CLASS_WEIGHTS:
+            if isinstance(constant, tuple) and name in constant:  # the keywords of a call
+                return name
+    return ""
+
+
+def _find_values(function: object) -> list[object]:
+    """Return a callable object, and the objects that it names, also through the functions that it names."""
+    found = {id(function): function}
+    pending = [function]
+    while pending:
+        for value in _find_named_values(pending.pop()):
+            is_function = inspect.isroutine(value) or isinstance(value, functools.partial)
+            if is_function and id(value) not in found:
+                pending.append(value)
+            found[id(value)] = value
+    return list(found.values())
+
+
 def _find_named_values(function: object) -> list[object]:
-    """Return a callable object, or the objects that a function names directly."""
+    """Return the objects that a function names directly."""
     if isinstance(function, functools.partial):
-        return [*_find_named_values(function.func), *function.args, *function.keywords.values()]
+        return [function.func, *function.args, *function.keywords.values()]
     if inspect.ismethod(function):
         return [function.__self__]
     if not inspect.isfunction(function):
-        return [function]
+        return []
 
     values = [function.__globals__.get(name) for name in function.__code__.co_names]
     for cell in function.__closure__ or ():
         with contextlib.suppress(ValueError):  # the variable has no value yet, such as the loop's epoch
             values.append(cell.cell_contents)
     if wrapped := getattr(function, "__wrapped__", None):  # by a decorator such as ``torch.no_grad``
-        values += _find_named_values(wrapped)
+        values.append(wrapped)
     return values
 
 

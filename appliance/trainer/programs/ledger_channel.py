@@ -11,7 +11,8 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.errors import OperatorError, PrivacyError
-from appliance.site.private_rounds import LEDGER_VARIABLE, BeginReply, BeginRequest, Grant, Refusal, request_decoder
+from appliance.common.private_process import LEDGER_VARIABLE
+from appliance.site.private_rounds import BeginReply, BeginRequest, Grant, Refusal, request_decoder
 
 MAX_REQUEST_BYTES = 16 * 2**20
 """A request lists all private studies that the site has ever had."""

@@ -15,10 +15,11 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.private_process import LEDGER_VARIABLE
 from appliance.protocol.settings import Privacy
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import SIMULATION_VARIABLE
-from appliance.site.private_rounds import LEDGER_VARIABLE, BeginReply, Grant, Refusal, request_decoder
+from appliance.site.private_rounds import BeginReply, Grant, Refusal, request_decoder
 from p2pfl_node import federate, federate_trainer, train_private
 from tests.unit.site.one_site_study import OneSiteStudy
 
@@ -80,6 +81,7 @@ class Script:
         self.data = TensorDataset(torch.randn(ROWS, 3), torch.arange(ROWS) % 2)
         self.model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4).eval(), nn.Linear(4, 2))
         self.model[0].bias.requires_grad_(False)
+        self.model.register_buffer("center", torch.zeros(3), persistent=False)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
         self.scheduler = StepLR(self.optimizer, 1, gamma=0.5)
 
@@ -215,6 +217,26 @@ def test_loss_that_a_function_names_keeps_no_state_from_samples_or_evaluate(new_
     assert are_close(plain.final, study.final)
 
 
+def test_loss_keeps_no_state_from_a_function_that_evaluate_calls(new_study):
+    criterion = CountingLoss()
+
+    def validate():
+        return {"loss": criterion(torch.ones(1, 2), torch.tensor([0]))}
+
+    Script().run(new_study(), lambda script: script.train(loss_fn=criterion), lambda: {**validate()})
+    assert criterion.calls == 0
+
+
+def test_loss_that_has_trained_keeps_no_state_from_evaluate(new_study):
+    losses = {"main": CountingLoss()}
+
+    def evaluate():
+        return {"loss": losses["main"](torch.ones(1, 2), torch.tensor([0]))}
+
+    Script().run(new_study([1, 2]), lambda script: script.train(loss_fn=losses["main"]), evaluate)
+    assert losses["main"].calls == 1  # the first evaluation precedes the call that names the loss
+
+
 def test_failing_evaluate_fails_a_simulation(new_study, monkeypatch):
     monkeypatch.setenv(SIMULATION_VARIABLE, "1")
     with pytest.raises(ZeroDivisionError):
@@ -259,6 +281,7 @@ BODIES = {
     "write before": (lambda s: (s.model[2].bias.data.add_(1), s.train()), "2.bias"),
     "write after": (lambda s: (s.train(), s.model[2].bias.data.add_(1)), "2.bias"),
     "buffer": (lambda s: (s.train(), s.model[1].running_var.add_(1)), "1.running_var"),
+    "buffer outside the state dict": (lambda s: (s.train(), s.model.center.add_(1)), "center"),
     "frozen tensor": (lambda s: (s.train(), s.model[0].bias.data.copy_(s.model[0].bias.flip(0))), "0.bias"),
     "unfreezing": (lambda s: (s.model[0].bias.requires_grad_(), s.train()), "0.bias"),
     "revert": (train_and_revert, "2.bias"),
@@ -352,7 +375,27 @@ def train_with_criterion(script, criterion):
     script.train(loss_fn=lambda outputs, target: criterion(outputs, target).sum())
 
 
+def weighted_loss(outputs, target):
+    return nn.functional.binary_cross_entropy_with_logits(outputs[:, 0], target.float(), pos_weight=torch.ones(1))
+
+
+class OwnLoss(nn.Module):
+    def __init__(self, weight=None):
+        super().__init__()
+        self.weight = weight
+
+    def forward(self, outputs, target):
+        return nn.functional.cross_entropy(outputs, target, weight=self.weight)
+
+
+def test_loss_may_use_the_keyword_weight_without_class_weights():
+    Script().train(loss_fn=OwnLoss())
+    Script().train(loss_fn=lambda outputs, _: nn.functional.linear(outputs, weight=torch.ones(1, 2)).sum())
+
+
 CALLS = {
+    "pos_weight= in loss_fn": lambda s: s.train(loss_fn=lambda *pair: 2 * weighted_loss(*pair)),
+    "weight= in OwnLoss": lambda s: s.train(loss_fn=OwnLoss(torch.ones(2))),
     "DataLoader": lambda s: s.train(train_set=DataLoader(s.data)),
     "Subset that repeats": lambda s: s.train(train_set=Subset(s.data, [0, 1, -ROWS])),
     "ConcatDataset that repeats": lambda s: s.train(train_set=ConcatDataset([s.data, Subset(s.data, [3])])),

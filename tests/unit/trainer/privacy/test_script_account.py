@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from appliance.backup.ledgers import merge_ledgers
 from appliance.common.errors import OperatorError, PrivacyError, StateError
 from appliance.common.ids import compute_digest
+from appliance.common.private_process import LEDGER_VARIABLE
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.site import private_rounds
-from appliance.site.private_rounds import LEDGER_VARIABLE, BeginRequest, Grant
+from appliance.site.private_rounds import BeginRequest, Grant
 from appliance.site.work import Work
 from appliance.site.work_orders import RecordedStudy, WorkOrder, is_charged_to_ledger
 from appliance.trainer.privacy import ledger, ledger_lock

@@ -1,0 +1,40 @@
+"""What a private script's process needs before the script starts. It imports only the standard library."""
+
+import sys
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+
+LEDGER_VARIABLE = "P2PFL_LEDGER"
+"""``DESCRIPTOR:INODE`` of the inherited socket. A child process may have another file under that descriptor."""
+
+stepped_optimizers: set[str] = set()
+"""The class names of the optimizers that have stepped since ``record_optimizer_steps``."""
+
+
+def record_optimizer_steps() -> None:
+    """Fill ``stepped_optimizers`` once PyTorch is imported, since a warm-up may leave no other trace.
+
+    PyTorch is not imported here, because a script may first set the variables that configure it.
+    """
+    sys.meta_path.insert(0, _Finder())
+
+
+class _Finder:
+    def find_spec(self, fullname: str, path: list[str] | None, *_: object, **__: object) -> ModuleSpec | None:
+        if fullname != "torch.optim.optimizer":
+            return None
+
+        spec = PathFinder.find_spec(fullname, path)
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _HookingLoader(fullname, spec.loader.path)
+        return spec
+
+
+class _HookingLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        module.register_optimizer_step_pre_hook(_record_step)
+
+
+def _record_step(optimizer: object, *_: object) -> None:
+    stepped_optimizers.add(type(optimizer).__name__)
