@@ -8,14 +8,16 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from appliance.dp_sgd.clipping import MAX_GRAD_NORM
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, PerSampleClipper
+from appliance.trainer.privacy.dp_sgd import PerSampleClipper
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples
 from appliance.trainer.training.sample_isolation import is_builtin_mlp
 from appliance.trainer.training.shared_tensors import Network
+from tests.unit.dp_sgd.crafted import coupled_random, craft_weights, distance
 from tests.unit.trainer.privacy.points import Points
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # from Opacus, and from checkpoints
@@ -150,9 +152,9 @@ def descend(network, totals):
         parameter.data.sub_(0.3 * total)
 
 
-def assert_bounded(task, network):
+def assert_bounded(task, network, batch_size=1):
     """The first row adds exactly its own clipped gradient, also after zero-initialized layers have moved."""
-    clipper, data = PerSampleClipper(task, network, raise_errors=True), task.training
+    clipper, data = PerSampleClipper(task, network, batch_size=batch_size, raise_errors=True), task.training
     for _ in range(3):
         before = network.to_bytes()
         others, whole, alone = (
@@ -168,7 +170,7 @@ def assert_bounded(task, network):
 def assert_equals_opacus(task):
     opacus = pytest.importorskip("opacus")
     network, data = Network(task, 0), task.training
-    clipper = PerSampleClipper(task, network)
+    clipper = PerSampleClipper(task, network, batch_size=ROWS if is_builtin_mlp(task) else 1)
     for _ in range(2):
         module = copy.deepcopy(network.module)
         for each in module.modules():  # the same function, in a form that Opacus supports
@@ -211,7 +213,7 @@ def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
         network = Network(task, seed)
         network.parameters[0].data.mul_(first)
         network.parameters[-2].data.mul_(last)
-        assert_bounded(task, network)
+        assert_bounded(task, network, batch_size=ROWS)
 
 
 def classifier(classes):
@@ -222,7 +224,7 @@ def classifier(classes):
     )
     network = Network(task, 0)
     network.parameters[-1].data[0] += 3
-    return task, network, PerSampleClipper(task, network)
+    return task, network, PerSampleClipper(task, network, batch_size=ROWS)
 
 
 @pytest.mark.parametrize(("classes", "tolerance"), [(2, 1e-6), (5, 0.05)])
@@ -243,6 +245,25 @@ def test_tabular_row_with_a_bad_label_does_not_change_the_clipping_of_others():
     whole, others = (flat(clipper.clip_and_sum(features[start:], targets[start:])[0]) for start in (0, 1))
     assert (whole - others).norm() < 1e-5
     assert_bounded(task, network)
+
+
+@pytest.mark.parametrize("first_label", [0, 7])
+@pytest.mark.parametrize("width", [7, 50])
+def test_crafted_weights_do_not_raise_the_sensitivity_of_ghost_clipping(width, first_label):
+    torch.manual_seed(0)
+    features, targets = torch.rand(512, 10), torch.randint(2, (512,))
+    targets[0] = first_label
+    data = Samples(features, targets)
+    options = {"label": "y", "numbers": [*"abcdefghij"], "classes": [0, 1], "hidden": [width, width]}
+    task = TabularTask(parse_options(options), data, data, 0)
+    network = Network(task, 0)
+    craft_weights(network.module)
+
+    clipper = PerSampleClipper(task, network, batch_size=512, rng=coupled_random())
+    whole, _ = clipper.clip_and_sum(features, targets)
+    others, losses = clipper.clip_and_sum(features[1:], targets[1:])
+    assert len(losses) == 511
+    assert distance(whole, others) <= 1
 
 
 def test_modified_builtin_task_runs_per_sample():

@@ -12,9 +12,10 @@ from scipy.stats import beta
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.clipping import MAX_GRAD_NORM
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, DpSgdLoop, PerSampleClipper
+from appliance.trainer.privacy.dp_sgd import DpSgdLoop, PerSampleClipper
 from appliance.trainer.training.shared_tensors import Network
 from tests.unit.trainer.privacy.points import TRAINING, Points, account, points, trainer
 
