@@ -261,7 +261,7 @@ def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -
     with acting_as_owner(directory.parent), lock_ledgers(directory):
         record, _ = ledgers.reconcile(directory, config.node, studies)  # the trainer may have written meanwhile
         write_record(directory, record)
-    _say("The privacy ledgers are reconciled. This site can take part in new studies.")
+    _say("The privacy ledgers are reconciled. A new study must fit in what remains of its dataset's budget.")
 
 
 def _compare_with_cluster(config: Config, directory: Path) -> None:

@@ -175,7 +175,9 @@ def _render_problems(state: Status) -> Iterator[RenderableType]:
         yield Padding.indent(Text(problem.todo), 2)
         is_this_command = problem.command == STATUS_COMMAND and problem.on == state.node
         if problem.command and not is_this_command:
-            command = Text.assemble(f"On {problem.on}: ", (with_config(problem.command), "bold"))
+            is_for_peer = problem.on in state.nodes and problem.on != state.node
+            text = problem.command if is_for_peer else with_config(problem.command)
+            command = Text.assemble(f"On {problem.on}: ", (text, "bold"))
             yield Padding.indent(command, 2)
         yield ""
 

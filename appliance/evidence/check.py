@@ -1623,10 +1623,7 @@ class Audit:
         has_own_initial_model = bool(self.study.get("initial"))
         if is_built_in and not has_own_code and not has_own_initial_model:
             return spent
-        is_private_script = self.study["privacy"].get("mechanism") == "dp-sgd"
-        if is_private_script and has_own_initial_model:  # this file does not show what trained that model
-            return f"{spent}, as reported by the study's code"
-        if is_private_script:
+        if self.study["privacy"].get("mechanism") == "dp-sgd":  # privacy_lines says that this omits an initial model
             return f"{spent}, if the approved script follows the rules for DP-SGD"
         if task.get("name") == "script":  # no ledger counts it
             return f"epsilon: {epsilon}, as reported by the study's code"

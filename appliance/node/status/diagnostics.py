@@ -267,10 +267,11 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
         site = find_absence(status, node)
         if site is None:
             continue
-        if node == status.node and has_fault:
+        budget_blocks_study = site.absence == "privacy" and node in blocking  # the fault's advice is only to wait
+        if node == status.node and has_fault and not budget_blocks_study:
             continue
 
-        if site.absence == "privacy" and node in blocking:
+        if budget_blocks_study:
             problem = table.BUDGET_BLOCKS_STUDY
         elif site.absence != "down":
             problem = table.ABSENCES.get(site.absence, table.SITE_MISSING)

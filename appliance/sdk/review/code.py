@@ -78,7 +78,7 @@ def script_rules(study: Study) -> Iterator[str]:
     yield "Neither evaluate nor the loop's body may leave values from rows where the model or the loss reads them."
     yield (
         "The initial model must not depend on the data or on evaluate: no warm-up, no initialization from rows, and "
-        "no checkpoint that was trained on them."
+        "no checkpoint that was trained on them, except a private study's model in initial."
     )
     yield (
         "BatchNorm must be in eval() mode before any forward pass on rows, even a check of shapes. Otherwise the "

@@ -210,6 +210,8 @@ def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
 def _may_repeat(study: Study, other: Study) -> bool:
     if study.is_evaluation_only or other.is_evaluation_only:
         return False
+    if study.is_private_script or other.is_private_script:  # no seed repeats its batches or its noise
+        return False
     if study.training.seed != other.training.seed:
         return False
     if (study.task.name, study.task.data) != (other.task.name, other.task.data):

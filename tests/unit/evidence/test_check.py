@@ -331,11 +331,13 @@ def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
     assert (AS_REPORTED not in output) == study.task.is_built_in
 
 
-@pytest.mark.parametrize(("initial", "note"), [(None, IF_SCRIPT_COMPLIES), ("study:earlier", AS_REPORTED)])
-def test_private_script_has_its_own_qualification_unless_its_initial_model_may_be_weaker(tmp_path, initial, note):
+@pytest.mark.parametrize("initial", [None, "study:earlier"])
+def test_private_script_has_its_own_qualification_which_omits_an_initial_model(tmp_path, initial):
     task = TaskSettings("script", bundle="sha256:" + "0" * 64)
     study = Study(name="loans", initial=initial, task=task, privacy=Privacy(epsilon=1.0, mechanism="dp-sgd"))
-    assert f"epsilon spent: 1, {note}" in verify_with_fingerprint(tmp_path, study, "script")
+    output = verify_with_fingerprint(tmp_path, study, "script")
+    assert f"epsilon spent: 1, {IF_SCRIPT_COMPLIES}" in output
+    assert ("omits the initial model" in output) == bool(initial)
 
 
 def verify_with_fingerprint(folder, study, fingerprint):

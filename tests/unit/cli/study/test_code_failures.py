@@ -119,3 +119,28 @@ def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
 )
 def test_timer_keeps_waiting_for_data_devices_and_a_site_that_works(changes):
     observe((failing(**changes), 100))
+
+
+def spent(nodes):
+    status = healthy()
+    sites = {**status.sites, **dict.fromkeys(nodes, SiteView.missing("privacy"))}
+    view = replace(status.studies[0], sites=sites)
+    status = replace(status, sites=sites, studies=[view], fault_areas=["training"])
+    return diagnose(status, [error_fault("training", "the budget is spent")])
+
+
+def test_site_whose_spent_budget_blocks_the_study_is_told_how_to_end_the_wait():
+    status = spent(NODES)
+    commands = [problem.command for problem in status.distinct_problems if problem.node == status.node]
+    assert f"p2pfl-node study stop {status.studies[0].name}" in commands
+
+
+def test_command_for_a_peer_lacks_this_nodes_configuration(monkeypatch, capsys):
+    monkeypatch.setattr("appliance.cli.shared.options.config_argument", lambda: " --config own.toml")
+    status = spent(NODES)
+    Console(width=1000).print(*_render_problems(status))
+
+    lines = [line for line in capsys.readouterr().out.splitlines() if "study stop" in line]
+    assert len(lines) == len(NODES)
+    for line in lines:
+        assert ("own.toml" in line) == (f"On {status.node}:" in line)
