@@ -111,11 +111,12 @@ async def test_falling_epsilon_makes_the_guarantee_unknown(tmp_path, exchange, h
         cluster.start()
         await all_up(cluster)
         report_epsilons(cluster, epsilons.get)
+        await cluster.until(lambda: len(contributions(cluster)) >= 2)
+        await cluster.until(lambda: names_the_budget(cluster) == has_budget)  # the study's end clears the fault
         await wait_for_end(cluster)
 
         assert guarantees(cluster) == {"unknown"}
         assert contributions(cluster) == ([4, 3, 3] if has_budget else [4, 4, 4])
-        assert names_the_budget(cluster) == has_budget
         assert "fallen" in cluster[SITE].status().studies[0].guarantee.reason
         assert cluster.find_logs("from 0.5 to 0.3", SITE)
 
