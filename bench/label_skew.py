@@ -4,7 +4,7 @@
 
 DIR has a directory of images for each site, and one named test. bench/README.md describes the default ones.
 A case is named like frozen-federated or tuned-pooled. In frozen-classes and tuned-classes, each site has one class.
-A case that ends in -lda adds --compute-last-layer.
+A case that ends in -lda adds --compute-last-layer, and frozen-federated-private adds --epsilon 8.
 The studies run in the product's simulation, on one core. Each seed has its own validation split.
 """
 
@@ -29,13 +29,17 @@ from appliance.local.simulation import workers
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
 from appliance.study_setup.study_file import load_study
+from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.trainer.images import task
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
+from appliance.trainer.training import sample_isolation
 from bench import isolation
 
 SITES = ("federated", "federated-lda", "classes", "classes-lda", "pooled")
 CASES = [f"{layers}-{sites}" for layers in ("frozen", "tuned") for sites in SITES]
+PRIVATE_CASE = "frozen-federated-private"
+CASES.append(PRIVATE_CASE)
 FEATURES = {}
 """The frozen backbone's output, by the digest of its input."""
 
@@ -61,10 +65,21 @@ def build_caching_network(options, weights):
     return network
 
 
+class EmptySnapshot(ModuleSnapshot):
+    """No sample writes to the ResNet, and restoring it after each one would take far longer than the cached step."""
+
+    def __init__(self, *_roots):
+        super().__init__()
+
+
 def draft_study(case, sites, weights, work):
     target = Target("images", members=len(sites))
     choices = ImageChoices(
-        weights=weights, size=64, freeze=case.startswith("frozen"), compute_last_layer=case.endswith("-lda")
+        weights=weights,
+        size=64,
+        freeze=case.startswith("frozen"),
+        compute_last_layer=case.endswith("-lda"),
+        epsilon=8.0 if case == PRIVATE_CASE else None,
     )
     draft = draft_from_images("skew", sites, choices, weights.parent, target)
 
@@ -121,6 +136,7 @@ def main():
     with (
         mock.patch.object(workers, "count_workers", return_value=0),  # the sites share this process's cache
         mock.patch.object(task, "build_network", build_caching_network),
+        mock.patch.object(sample_isolation, "ModuleSnapshot", EmptySnapshot),
     ):
         for case, accuracies in results.items():
             for seed in arguments.seeds:

@@ -87,7 +87,16 @@ SCRIPT_RUNS = {
     "short global": "global model",
     "short personalized": "personalized",
 }
-UNTIMED = ("network_further", "network_sites", "label_skew", "label_skew_tuned", "scripts", "flamby")
+UNTIMED = (
+    "network_further",
+    "network_sites",
+    "label_skew",
+    "label_skew_tuned",
+    "scripts",
+    "flamby",
+    "private_script",
+    "private_images",
+)
 """Blocks of model quality, which does not depend on the machine's speed. The page does not name their machine."""
 
 
@@ -405,6 +414,25 @@ BLOCKS: Mapping[str, str] = {
     "privacy": _table(
         ("`epsilon`", "MNIST accuracy, %"),
         ((epsilon, f"{{privacy[{epsilon} accuracy]:.1f}}") for epsilon in ("none", "8", "3", "1")),
+    ),
+    "private_script": _table(
+        ("MNIST, epsilon 3", "Test accuracy, %, mean of two runs", "Range"),
+        (
+            (
+                case,
+                f"{{private_script[{case} mean]:.1f}}",
+                f"{{private_script[{case} min]:.1f}} to {{private_script[{case} max]:.1f}}",
+            )
+            for case in ("task", "script")
+        ),
+    ),
+    "private_epoch": (
+        "A private epoch of a small CNN takes {private_epoch[script ratio]:.2f} times the CPU time of Opacus in a "
+        "script, and {private_epoch[task ratio]:.2f} times in a task."
+    ),
+    "private_images": (
+        "With `--epsilon 8`, [the study of steel](#images) trains only its last layer. Its test accuracy is "
+        "{private_images[frozen-federated-private mean]:.1f} % in one run."
     ),
     "private_tables": _table(
         ("Table, training rows", "Pooled; local-only", *PRIVATE_STUDIES.values()),
