@@ -416,7 +416,7 @@ BLOCKS: Mapping[str, str] = {
         ((epsilon, f"{{privacy[{epsilon} accuracy]:.1f}}") for epsilon in ("none", "8", "3", "1")),
     ),
     "private_script": _table(
-        ("MNIST, epsilon 3", "Test accuracy, %, mean of two runs", "Range"),
+        ("MNIST, epsilon 3", "Test accuracy, %, mean of three runs", "Range"),
         (
             (
                 case,

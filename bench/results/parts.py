@@ -212,7 +212,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "faults": Benchmark("python -m bench.faults DATA", _faults),
     "alarms": Benchmark("python -m bench.false_alarms DATA --studies 15", _false_alarms),
     "privacy": Benchmark("python -m bench.privacy DATA", _by_case),
-    "private_script": Benchmark("python -m bench.private_script DATA --runs 2", _mean_and_range),
+    "private_script": Benchmark("python -m bench.private_script DATA", _mean_and_range),
     "private_images": Benchmark(
         "python -m bench.label_skew frozen-federated-private --seeds 0", _mean_and_range, opt_in=True
     ),
