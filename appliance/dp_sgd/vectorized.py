@@ -23,7 +23,7 @@ from appliance.tensors.backward_pass import compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import CPU, Nested, map_tensors, tensors_in
 
-MIN_BATCH_SIZE = 18
+MIN_BATCH_SIZE = 30
 """In smaller batches, the probe and the empty slots cost more than vmap saves."""
 
 # These bound a chunk's memory. Beyond them, the arithmetic outweighs the overhead that vmap saves.
