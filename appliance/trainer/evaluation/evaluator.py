@@ -249,7 +249,7 @@ class Evaluator:
         try:
             # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
             with torch.no_grad():  # thread-local
-                outputs = run_network(self._task, network, features)
+                outputs = self._run_network(network, features)
                 scored = self._score_outputs(outputs, targets, len(indices))
         except Exception as error:  # a plug-in may raise anything
             if isinstance(error, OperatorError) and not self._omit_bad_samples:
@@ -259,6 +259,9 @@ class Evaluator:
         if not scored.is_finite:
             return _Failure(batch=batch, indices=indices, result=scored.counts)
         return scored
+
+    def _run_network(self, network: nn.Module, features: Nested) -> Nested:
+        return run_network(self._task, network, features)
 
     def _score_outputs(self, outputs: Nested, targets: Nested, count: int) -> Scored:
         """Score a batch. If that fails for one sample whose outputs lack the batch dimension, add it and try again."""

@@ -13,6 +13,7 @@ from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
+from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples
 from appliance.trainer.training.sample_isolation import is_builtin_mlp
@@ -264,6 +265,22 @@ def test_crafted_weights_do_not_raise_the_sensitivity_of_ghost_clipping(width, f
     others, losses = clipper.clip_and_sum(features[1:], targets[1:])
     assert len(losses) == 511
     assert distance(whole, others) <= 1
+
+
+@pytest.mark.parametrize("width", [7, 50])
+def test_crafted_weights_do_not_let_a_row_change_other_rows_in_private_evaluation(width):
+    torch.manual_seed(0)
+    features = torch.rand(500, 10)
+    data = Samples(features, torch.randint(2, (500,)))
+    options = {"label": "y", "numbers": [*"abcdefghij"], "classes": [0, 1], "hidden": [width, width]}
+    task = TabularTask(parse_options(options), data, data, 0)
+    network = Network(task, 0).module.eval()
+    craft_weights(network)
+
+    evaluator = PerSampleEvaluator(task, torch.device("cpu"), 1, 32)
+    evaluator._rng = coupled_random()
+    whole = evaluator._run_network(network, features)
+    assert whole[1:].equal(evaluator._run_network(network, features[1:]))
 
 
 def test_modified_builtin_task_runs_per_sample():
