@@ -1,6 +1,7 @@
 """What a private script's process needs before the script starts. It imports only the standard library."""
 
 import sys
+from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
@@ -20,7 +21,7 @@ def record_optimizer_steps() -> None:
 
 
 class _Finder:
-    def find_spec(self, fullname: str, path: list[str] | None, *_: object, **__: object) -> ModuleSpec | None:
+    def find_spec(self, fullname: str, path: Sequence[str] | None, *_: object, **__: object) -> ModuleSpec | None:
         if fullname != "torch.optim.optimizer":
             return None
 

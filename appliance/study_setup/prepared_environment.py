@@ -123,7 +123,8 @@ def read_environment(directory: Path) -> Environment | None:
         return None
 
     environment = Environment(directory, record)
-    if not all(map(os.path.exists, [environment.python, environment.libraries, *record.base_libraries])):
+    paths = [environment.python, environment.libraries, *map(Path, record.base_libraries)]
+    if not all(os.path.exists(path) for path in paths):
         return None
     return environment
 

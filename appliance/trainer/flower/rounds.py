@@ -11,6 +11,7 @@ import zlib
 from pathlib import Path
 from typing import Any, NoReturn
 
+import msgspec
 import numpy as np
 
 from appliance.common.errors import NodeGoneError, OperatorError
@@ -20,16 +21,19 @@ from appliance.site.client import Site, Work
 from appliance.site.connection import RoundOverError
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.payloads import encode_metrics, to_count
-from appliance.site.work_orders import EVALUATION_FAILURE
+from appliance.site.work_orders import EVALUATION_FAILURE, FollowedStudy
 from appliance.trainer.flower import exchange_files as files
 from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
 from appliance.trainer.loading.scratch_directory import copy_working_files
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.program import describe_exit
-from appliance.trainer.programs.runner import POLL_INTERVAL_S, followed_decoder
 
+POLL_INTERVAL_S = 0.25
 _MAX_PROBLEM_LENGTH = 1000
+
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
+_followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
 
 
 class WorkEndedError(Exception):
@@ -253,7 +257,7 @@ class FlowerSite:
 
     def _count_followed_rounds(self, start: str) -> int:
         """Return the number of models that the ServerApp must see, or 0 if this site does not run the ServerApp."""
-        studies = followed_decoder.decode(self._site.ask("GET", "/v1/server-apps"))
+        studies = _followed_decoder.decode(self._site.ask("GET", "/v1/server-apps"))
         for study in studies:
             if study.id == start:
                 return len(study.rounds)

@@ -67,7 +67,7 @@ _MAX_ERROR_LENGTH = 1000
 _ENDED_EARLY = "was ended while the study had no work for it, so any code after its loop has not run to its end"
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
-followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
+_followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
 
 log = logging.getLogger(__name__)
 
@@ -355,7 +355,7 @@ class ProgramRunner:
             if fetch_study_state(site, self.approvals, server_app.program.study) is LocalStudyState.REFUSED:
                 self._close_server_app(start_id)
 
-        studies = followed_decoder.decode(site.ask("GET", "/v1/server-apps"))
+        studies = _followed_decoder.decode(site.ask("GET", "/v1/server-apps"))
         studies_by_id = {followed.id: followed for followed in studies}
         for start_id in self._server_apps.keys() - studies_by_id.keys():
             self._close_server_app(start_id)

@@ -186,3 +186,9 @@ def test_log_is_bounded_and_the_trainer_prints_all_of_it(tmp_path, monkeypatch, 
     assert len(kept) < 70_000
     assert kept.splitlines()[-1].startswith("4999 ")
     assert capfd.readouterr().err.count("x" * 99) == 5000
+
+
+@pytest.mark.slow
+def test_flower_site_does_not_import_pytorch_which_would_make_its_weights_tensors():
+    code = "import sys, appliance.trainer.flower.rounds; sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
