@@ -33,8 +33,10 @@ from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer.programs.charged_failures import ChargedFailures
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
+from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.hangs import HangWatch
 from appliance.trainer.programs.ledger_channel import Begin
 from appliance.trainer.programs.output_log import LOG_FILE
@@ -109,6 +111,7 @@ class ProgramRunner:
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
         self._hung_work: int | None = None
+        self._charged_failures = ChargedFailures()
         self._server_apps: dict[str, _ServerApp] = {}
         self._server_apps_lock = threading.Lock()
         self._has_handed_over = threading.Event()
@@ -139,7 +142,6 @@ class ProgramRunner:
         """Run a study's program until it exits or must end. The program gets the same order from the node."""
         study = order.study
         workspace = workspace_path(self.directory, study)
-        log_hint = f"its output is in {workspace / LOG_FILE}"
         own = OwnModel(self.directory, study)
         problem = ""
         try:
@@ -165,6 +167,8 @@ class ProgramRunner:
                 failure = program.failure()
                 if status:
                     problem = f"failed: {failure}"
+                if status > 0:  # not a kill
+                    self._charged_failures.add(study.digest, str(failure))
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
         except (NodeGoneError, RoundOverError):
             raise
@@ -188,9 +192,7 @@ class ProgramRunner:
             return
 
         report_code_failure(site, pending_work, bundle, failure)
-        if failure.exception is not None:
-            log_hint = f"the traceback is in {workspace / LOG_FILE}"
-        site.fail(f"{add_remedy(str(failure), study)}; {log_hint}", pending_work)
+        site.fail(_describe_failure(failure, study, workspace / LOG_FILE), pending_work)
 
     def resume(self, own: OwnModel, *, is_last_attempt: bool) -> bool:
         """Run the script of a finished study, for its personal epochs. Return whether it has failed."""
@@ -217,7 +219,8 @@ class ProgramRunner:
         """Return what answers a private script's requests. The auxiliary process only creates initial models."""
         if os.environ.get(AUXILIARY_VARIABLE):
             return None
-        return ScriptAccount(self.directory / "privacy", study, self.read_datasets).begin
+        account = ScriptAccount(self.directory / "privacy", study, self.read_datasets)
+        return self._charged_failures.limit(study.digest, account.begin)
 
     @contextlib.contextmanager
     def _running(self, program: Program, own: OwnModel, lock: int, begin: Begin | None = None) -> Iterator[None]:
@@ -407,6 +410,11 @@ class ProgramRunner:
     def _close_server_app(self, start_id: str) -> None:
         server_app = self._server_apps.pop(start_id)
         server_app.program.close()
+
+
+def _describe_failure(failure: Failure, study: Study, log_path: Path) -> str:
+    content = "its output" if failure.exception is None else "the traceback"
+    return f"{add_remedy(str(failure), study)}; {content} is in {log_path}"
 
 
 def _is_script(study: Study) -> bool:

@@ -68,3 +68,16 @@ def test_study_whose_sites_all_lose_their_last_round_to_a_pause_ends_with_its_mo
     assert "privacy budget is spent" in cluster.run("study", "wait", "dp")
     assert charged_rounds(cluster) == [2, 2, 2]
     cluster.run("model", "export", "latest", "--study", "dp", "--out", "model")
+
+
+def test_script_that_fails_after_each_charge_keeps_most_of_its_budget(cluster):
+    failing = SCRIPT.replace(
+        "    if work.study_round == 2:", "    assert not grant.steps\n    if work.study_round == 2:"
+    )
+    failing = failing.replace("except PrivacyError as", "except Exception as").replace(', "privacy")', ")")
+    (cluster.work_dir / "train.py").write_text(failing)
+    cluster.run("study", "new", "dp", "train.py", "--epsilon", "1", "--batch-size", "250", "--rounds", "9")
+    cluster.run("study", "start", "dp.toml")
+
+    until(lambda: "not tried again" in " ".join(cluster.invoke("status").stdout.split()), "the status", within_s=180)
+    assert max(charged_rounds(cluster)) == 2

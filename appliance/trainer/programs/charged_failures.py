@@ -1,0 +1,41 @@
+"""Keeps the automatic retries of a faulty private script from spending its whole budget."""
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest
+from appliance.protocol.model_metadata import TRAINING_ROUND
+from appliance.site.private_rounds import BeginRequest, Grant
+from appliance.trainer.programs.ledger_channel import Begin
+
+MAX_FAILURES = 2
+
+
+class ChargedFailures:
+    """Each study's failures after a charge, in this process. Only one script runs at a time."""
+
+    def __init__(self) -> None:
+        self._failures: dict[Digest, list[str]] = {}
+        self._charged_study: Digest | None = None
+
+    def limit(self, study: Digest, begin: Begin) -> Begin:
+        """Return the ledger for one start of a script. It refuses to train after ``MAX_FAILURES``."""
+        self._charged_study = None
+        failures = self._failures.setdefault(study, [])
+
+        def begin_unless_failing(request: BeginRequest) -> Grant:
+            if request.kind == TRAINING_ROUND and len(failures) >= MAX_FAILURES:
+                raise OperatorError(
+                    f"the script has failed {len(failures)} times after its round was charged, so it is not tried "
+                    f"again, which would spend more budget. Stop the study, or restart the trainer. The last failure: "
+                    f"{failures[-1]}"
+                )
+            grant = begin(request)
+            if grant.steps:
+                self._charged_study = study
+            return grant
+
+        return begin_unless_failing
+
+    def add(self, study: Digest, failure: str) -> None:
+        """Count a script's own failure, if the ledger has been charged since its start."""
+        if self._charged_study == study:
+            self._failures[study].append(failure)
