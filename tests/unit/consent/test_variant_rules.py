@@ -58,6 +58,7 @@ SPECIAL_VALUES = {
     "task.options.reader": [2],
     "task.options.initialization": ["he"],
     "training.schedule": ["cosine"],
+    "privacy.mechanism": ["dp-sgd"],
     "task.options.split.fallback": [False],
     "task.options.derived": [{"age": {"of": "weight", "transform": "log"}}],
 }
