@@ -112,8 +112,8 @@ def remove_unused_weights(tasks: Iterable[TaskSettings], prepared: Path) -> dict
 
 def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> _Original:
     """Return the file of ``sources`` that has this digest, trying the end of its name first. Raises OperatorError."""
-    parts = Path(name).parts
-    endings = [Path(*parts[start:]) for start in range(len(parts))]
+    path_in_study = Path(name)
+    endings = [path_in_study.relative_to(parent) for parent in reversed(path_in_study.parents)]
     candidates: dict[Path, Path] = {}
     renamed: dict[Path, Path] = {}  # such as the model.safetensors that a study knows as resnet18.safetensors
     for source in sources:
@@ -131,9 +131,9 @@ def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> _Origi
             return _Original(path=path, owner=owner)
 
     for path in candidates:
-        if path.name == parts[-1] and os.path.islink(path) and not os.path.exists(path):
+        if path.name == path_in_study.name and os.path.islink(path) and not os.path.exists(path):
             raise OperatorError(f"--weights: {path} is a broken link; copy the directory here with cp -RL or rsync -L")
-        if path.name == parts[-1] and os.path.isfile(path):
+        if path.name == path_in_study.name and os.path.isfile(path):
             raise OperatorError(
                 f"--weights: {path} is not the {name} that the study pins ({digest}); get it from the study's author"
             )

@@ -23,7 +23,7 @@ def build_network():
 
 def read_samples(directory):
     """Return the images and labels for training, and those for validation."""
-    samples = torch.load(directory / "samples.pt")
+    samples = torch.load(directory / "samples.pt", weights_only=True)
     return samples["train"], samples["validation"]
 
 

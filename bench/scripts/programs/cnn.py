@@ -31,7 +31,7 @@ def main():
     parser.add_argument("--norm", choices=("batch", "group", "local"), default="batch")
     arguments = parser.parse_args()
 
-    samples = torch.load(Path(os.environ["P2PFL_DATA"], "samples.pt"))
+    samples = torch.load(Path(os.environ["P2PFL_DATA"], "samples.pt"), weights_only=True)
     images, labels = samples["train"]
     val_images, val_labels = samples["validation"]
 

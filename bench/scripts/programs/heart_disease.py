@@ -34,7 +34,7 @@ def main():
     parser.add_argument("--lr", type=float, default=0.001)
     arguments = parser.parse_args()
 
-    samples = torch.load(Path(os.environ["P2PFL_DATA"], "samples.pt"))
+    samples = torch.load(Path(os.environ["P2PFL_DATA"], "samples.pt"), weights_only=True)
     features, labels = samples["train"]
     test_features, test_labels = samples["validation"]
 

@@ -44,7 +44,7 @@ def main():
     parser.add_argument("--personal-epochs", type=int, default=0)
     arguments = parser.parse_args()
 
-    samples = torch.load(Path(os.environ["P2PFL_DATA"], "samples.pt"))
+    samples = torch.load(Path(os.environ["P2PFL_DATA"], "samples.pt"), weights_only=True)
     text, targets = samples["train"]
     val_text, val_targets = samples["validation"]
 
