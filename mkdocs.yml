@@ -122,5 +122,6 @@ nav:
       - Architecture: internals/architecture.md
       - Consensus: internals/consensus.md
       - Protocol: internals/protocol.md
+      - Earlier upgrades: internals/earlier-upgrades.md
       - Earlier protocols: internals/earlier-protocols.md
       - Security tests and measurements: internals/threats.md

@@ -51,7 +51,7 @@ _ONLY_VOTER = (
 )
 _PROTOCOL_1 = (
     "The backup is from protocol 1. Unless the cluster has run member finalize since, the node will not vote, and must "
-    'be removed and added again: see docs/operations/upgrade.md, "Restore under protocol 1". '
+    'be removed and added again: see docs/internals/earlier-upgrades.md, "Restore under protocol 1". '
     "Do not start release 0.2 on this state."
 )
 
