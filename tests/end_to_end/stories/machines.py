@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.code_blocks import join_continuations
 from tests.end_to_end.process.waiting import until
 
 ROOT = Path(__file__).parents[3]
@@ -170,7 +171,7 @@ def blocks(page: str, *headings: str) -> list[tuple[str, str]]:
 
     With ``headings``, only the blocks directly under them are returned, in that order.
     """
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    text = join_continuations((ROOT / "docs" / page).read_text(encoding="utf-8"))
     if not headings:
         return BLOCK.findall(text)
     sections = dict(section.split("\n", 1) for section in re.split(r"\n##+ ", text))

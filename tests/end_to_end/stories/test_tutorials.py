@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.code_blocks import find_missing_lines, join_continuations
 from tests.end_to_end.process.waiting import until
 from tests.end_to_end.stories import HIDDEN_LIBRARIES
 from tests.ports import free_ports
@@ -24,7 +25,10 @@ HIDE_LIBRARIES = f"PYTHONPATH+=:{shlex.quote(str(HIDDEN_LIBRARIES))}\n"
 def _blocks(page: str, language: str = "sh") -> list[str]:
     text = (ROOT / "docs" / page).read_text(encoding="utf-8")
     found = re.findall(r"^```([^\n]*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    return [content for each, content in found if each == language]
+    selected = [content for each, content in found if each == language]
+    if language == "sh":
+        return [join_continuations(commands) for commands in selected]
+    return selected
 
 
 def _run_page(page: str, folder: Path, within_s: float = 110) -> str:
@@ -84,9 +88,7 @@ def _is_group_alive(group: int) -> bool:
 
 def _missing_output(page: str, printed: str) -> list[str]:
     """Return the lines of a page's sample output that were not printed, apart from numbers and spacing."""
-    variable = re.compile(r"[\d.─ ]+")
-    lines = {variable.sub("", line) for line in printed.splitlines()}
-    return [line for line in "".join(_blocks(page, "")).splitlines() if variable.sub("", line) not in lines]
+    return find_missing_lines("".join(_blocks(page, "")), printed)
 
 
 def _warnings(printed: str) -> list[str]:
