@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 from msgspec.structs import replace
 from rich.console import Console
 
@@ -21,12 +22,19 @@ from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster, exit_on_interrupt
 from appliance.local.demo.display import ConsoleDisplay, table_one, table_two
 from appliance.local.demo.interactive import run_interactive as stay_up
-from appliance.local.demo.scenario import DemoScenario, demo_plan
+from appliance.local.demo.scenario import DemoScenario, demo_plan, with_paper_design
 from appliance.node.membership.cluster_init import create_cluster
 from appliance.protocol.settings import Consensus, EngineName
 
 MIN_NODES = 3
 LOG_LINES_ON_FAILURE = 8
+PAPER_SUMMARY = """\
+The design of Behera et al., as ansible/inventory.paper deploys it:
+  consensus  raftos; a leader resigns after {period_h:g} hours, or when it is asked to
+  exchange   sealed; updates are encrypted to the leader's RSA key and broadcast
+  network    784, 128, 2096 and 10 units, trained with Adam
+  data       {data}
+"""
 
 
 @click.command(
@@ -34,6 +42,7 @@ LOG_LINES_ON_FAILURE = 8
     short_help="Demonstrate leader failover on a local cluster.",
     examples={
         "See a cluster survive the loss of its leader": "p2pfl-node demo",
+        "Run the paper's design": "p2pfl-node demo --paper",
         "See five hospitals fit a Cox model": "p2pfl-node demo --story survival",
     },
 )
@@ -53,6 +62,7 @@ LOG_LINES_ON_FAILURE = 8
 @click.option("--data", type=ImageSource(), default="digits", show_default=True, help="The data to train on.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep the cluster and its logs in this new directory.")
 @engine_option
+@click.option("--paper", is_flag=True, help="Run the paper's design, with raftos and broadcast RSA-sealed updates.")
 def demo(
     *,
     story: str,
@@ -62,12 +72,16 @@ def demo(
     data: tuple[str, Path | None],
     keep: Path | None,
     engine: EngineName,
+    paper: bool,
 ) -> None:
     """Start a local cluster, kill its leader (SIGKILL) in mid-round, and show that no work is lost.
 
     The nodes are real processes on loopback, with TLS, consensus and training. Exits with 0 only if every step
     succeeds.
     """
+    if paper:
+        _validate_paper_options(story, engine)
+        engine = "raftos"
     if engine == "raftos":
         if story != "kill":
             raise click.UsageError("--engine applies only to --story kill")
@@ -85,6 +99,11 @@ def demo(
 
         plan = demo_plan(nodes, mnist_path, interactive=stay)
         plan = replace(plan, consensus=Consensus(engine=engine))
+        if paper:
+            plan = with_paper_design(plan)
+            data_text = "MNIST" if mnist_path else "the bundled digits (for MNIST: --data mnist:PATH)"
+            click.echo(PAPER_SUMMARY.format(period_h=plan.consensus.period_s / 3600, data=data_text))
+
         files = create_cluster(folder / "cluster", plan)
         with LocalCluster.running(files) as cluster:
             if stay:
@@ -95,8 +114,18 @@ def demo(
         if stay:
             closing_message = "All nodes have stopped."
         else:
-            closing_message = f"To kill the leader yourself, run:  {program_command()} demo --stay"
+            options = "--paper --stay" if paper else "--stay"
+            closing_message = f"To kill the leader yourself, run:  {program_command()} demo {options}"
         console.print(f"\n{closing_message}", highlight=False, soft_wrap=True)
+
+
+def _validate_paper_options(story: str, engine: EngineName) -> None:
+    if story != "kill":
+        raise click.UsageError("--paper applies only to --story kill")
+
+    engine_source = click.get_current_context().get_parameter_source("engine")
+    if engine != "raftos" and engine_source is ParameterSource.COMMANDLINE:
+        raise click.UsageError("--paper uses the engine raftos; omit --engine")
 
 
 def _run_fraud_demo(console: Console, folder: Path) -> None:

@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from appliance.common.errors import OperatorError
-from appliance.common.ids import NodeName, Round
+from appliance.common.ids import NodeName, Round, Term
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.local.cluster_checks import (
     all_have_version,
@@ -20,7 +22,7 @@ from appliance.local.cluster_checks import (
 from appliance.local.demo.display import ConsoleDisplay
 from appliance.local.role_timeline import Timeline
 from appliance.node.membership.cluster_init import ClusterPlan, default_privacy
-from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, Training
+from appliance.protocol.settings import Aggregation, Consensus, Data, Delivery, Envelopes, Privacy, Rounds, Training
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import Status, UpdateView
@@ -64,6 +66,18 @@ def demo_plan(nodes: int, mnist: Path | None = None, *, interactive: bool = Fals
     )
 
 
+def with_paper_design(plan: ClusterPlan) -> ClusterPlan:
+    """Return the plan with the settings of ``ansible/inventory.paper``. It keeps its data and its pace."""
+    return replace(
+        plan,
+        consensus=Consensus(engine="raftos"),
+        envelopes=Envelopes(key_rounds=1_000_000),  # a leader keeps its key for its whole period
+        aggregation=Aggregation(most_drop=1.0),
+        delivery=replace(plan.delivery, mode="broadcast"),
+        privacy=PAPER_PRIVACY,
+    )
+
+
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
@@ -100,7 +114,7 @@ class DemoScenario:
         victim = self._kill_leader_in_mid_round()
         self._wait_for_recovery()
         self._restart(victim)
-        self._resign()
+        self.resign()
 
         self.wait_for_round(self._rounds)
         self._wait_until(f"{self._rounds} rounds on every node", self.is_finished)
@@ -169,19 +183,25 @@ class DemoScenario:
         self._wait_until(f"{victim.name} to rejoin", caught_up)
         self._display.log(f"{victim.name} has caught up and participates again")
 
-    def _resign(self) -> None:
-        """Ask the leader to resign, as an operator would, and wait for a new leader."""
+    def resign(self) -> None:
+        """Ask the leader to resign, as an operator would, and wait for the leader of a later term."""
         old_leader = self._wait_until("a leader", self._agreed_leader)
+        old_term = self._term_of(old_leader)
         self.timeline.add(time.time(), old_leader, "leader", f"{old_leader} resigns")
         NodeApi(self._cluster[old_leader].config.state).resign()
         self._display.log(f"{old_leader} is asked to resign")
 
         def successor() -> NodeName | None:
             leader = self._agreed_leader()
-            return leader if leader != old_leader else None
+            if leader is None or self._term_of(leader) <= old_term:
+                return None
+            return leader
 
-        new_leader = self._wait_until("another leader", successor)
-        self._display.log(f"{new_leader} is the new leader")
+        new_leader = self._wait_until("the next leader", successor)
+        if new_leader == old_leader:  # with raftos, a leader that has resigned may campaign at once
+            self._display.log(f"{new_leader} is elected again")
+        else:
+            self._display.log(f"{new_leader} is the new leader")
 
     def is_finished(self) -> bool:
         """Return whether every node has committed all rounds, and ``table_round`` has found a round to display."""
@@ -294,6 +314,10 @@ class DemoScenario:
             return None
         leader = leaders.pop()
         return leader if leader in running else None
+
+    def _term_of(self, name: NodeName) -> Term:
+        """Return the term of a node that responded to the last poll."""
+        return self._responses()[name].term
 
     def _collect_elections(self, node: NodeProcess) -> None:
         self.timeline.add_elections(node.name, fetch_elections(node))

@@ -92,6 +92,14 @@ class Control:
             "p2pfl_node_require_time_sync": False,
         }
         self.settings: dict[str, dict[str, object]] = {}
+        self._examples: list[Path] = []
+
+    def use_example(self, inventory: Path) -> None:
+        """Take the data, the study and the settings from an example inventory. The guests replace its hosts."""
+        self._examples = [inventory]
+        del self.variables["p2pfl_node_study"]
+        for variables in self.hosts.values():
+            del variables["p2pfl_node_data"]
 
     @property
     def data_dir(self) -> Path:
@@ -112,12 +120,16 @@ class Control:
 
     def _run(self, playbook: str, variables: dict[str, str]) -> tuple[int, PlaybookResult]:
         inventory = self._folder / "hosts.yml"
-        group_variables = {**self.variables, "p2pfl_node_settings": self.settings}
+        group_variables = dict(self.variables)
+        if self.settings:
+            group_variables["p2pfl_node_settings"] = self.settings
         inventory.write_text(json.dumps({"p2pfl_node": {"hosts": self.hosts, "vars": group_variables}}))
+        # A later inventory overrides the variables of an earlier one.
+        sources = [part for source in (*self._examples, inventory) for part in ("-i", source)]
         extra = [part for name, value in variables.items() for part in ("-e", f"{name}={value}")]
         begin = time.monotonic()
         process = subprocess.run(
-            [TOOLS / "bin/ansible-playbook", "-i", inventory, *extra, playbook],
+            [TOOLS / "bin/ansible-playbook", *sources, *extra, playbook],
             cwd=PLAYBOOKS,
             env=_environment(self._folder),
             capture_output=True,

@@ -1,13 +1,18 @@
-"""Clusters that the playbooks provision on new machines with other settings: another port, and the engine raftos."""
+"""Clusters that the playbooks provision on new machines with other settings: another port, and the paper's design."""
+
+import functools
+import json
+from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.system.cluster import CONFIGURATION, PKI, Cluster, report, show
-from tests.end_to_end.system.control import Control
+from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, Cluster, report, show
+from tests.end_to_end.system.control import PLAYBOOKS, Control
 from tests.end_to_end.system.guests import CONTROL, Guest, Lab, sh, until
 from tests.end_to_end.system.repository import INSTALL_RHEL_STUB
 
 PORT = 7200
+PAPER_ROUNDS_TIMEOUT_S = 240.0
 DROP_INS = "/etc/systemd/system/p2pfl-node.service.d"
 DATA = """
 mkdir -p /srv/data/{images/cat,images/dog,files/lost+found,mnist/MNIST/raw}
@@ -28,13 +33,18 @@ DATASETS = {
 
 @pytest.fixture(scope="class")
 def machines(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
-    """Four bare guests, which replace those of the earlier tests."""
+    """Four bare guests."""
+    return _bare_machines(lab, 4, tmp_path_factory.mktemp("control"))
+
+
+def _bare_machines(lab: Lab, count: int, folder: Path) -> tuple[Control, Cluster]:
+    """Replace the guests of the earlier tests."""
     lab.down()
-    guests = lab.guests[:4]
+    guests = lab.guests[:count]
     for guest in guests:
         guest.replace()
         guest.run(INSTALL_RHEL_STUB)
-    return Control(guests, tmp_path_factory.mktemp("control")), Cluster(guests)
+    return Control(guests, folder), Cluster(guests)
 
 
 def _refusal(control: Control, playbook: str, **variables: str) -> str:
@@ -105,40 +115,74 @@ def _failed_status(guest: Guest) -> str:
     return status if "Result: exit-code" in status and "levell" in status else ""
 
 
+@pytest.fixture(scope="class")
+def paper_machines(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> tuple[Control, Cluster]:
+    """Five bare guests, which take the places of the hosts in inventory.paper."""
+    lab.guests[4].binds = []  # its small disk has the state of an earlier cluster
+    control, cluster = _bare_machines(lab, 5, tmp_path_factory.mktemp("control"))
+    control.use_example(PLAYBOOKS / "inventory.paper")
+    return control, cluster
+
+
+def _weight_shapes(cluster: Cluster, guest: Guest) -> list[list[int]]:
+    """Return the shapes of the weight matrices in the node's latest model, from its safetensors header."""
+    digest = cluster.lineage(guest)[-1].removeprefix("sha256:")
+    file = f"{STATE}/models/{digest}.safetensors"
+    until(lambda: guest.run(f"ls {file} 2>/dev/null || true"), f"{guest.name} stores the model", 60)
+    header = json.loads(guest.run(f"tail -c +9 {file} | head -c $(($(od -An -tu8 -N8 {file})))"))
+    return [header[f"{layer}.weight"]["shape"] for layer in ("hidden1", "hidden2", "output")]
+
+
 class TestRaftos:
-    def test_one_variable_gives_a_cluster_that_trains(self, machines: tuple[Control, Cluster]) -> None:
-        control, cluster = machines
-        control.variables["p2pfl_node_engine"] = "raftos"
+    def test_paper_inventory_gives_a_cluster_that_trains(self, paper_machines: tuple[Control, Cluster]) -> None:
+        control, cluster = paper_machines
         # The packages of these tests are numbered 0.1, for which the playbook would choose protocol 1.
         result = control.play("site.yml", p2pfl_node_protocol="7")
-        cluster.wait_version(2)
+        cluster.wait_version(2, within_s=PAPER_ROUNDS_TIMEOUT_S)
 
         secret = control.data_dir / "ca/raftos.secret"
         assert (secret.stat().st_size, secret.stat().st_mode & 0o777) == (32, 0o600)
         for guest in cluster.guests:
             assert guest.run(f"stat -c '%a %U' {PKI}/raftos.secret").strip() == "600 p2pfl-node"
-            assert guest.run("firewall-cmd --list-rich-rules").count('port="7001" protocol="udp"') == 3
-            guest.run("test -d /var/lib/p2pfl-node/raftos")
-        report(f"site.yml with p2pfl_node_engine: raftos: {result.seconds:.1f} s")
+            assert guest.run("firewall-cmd --list-rich-rules").count('port="7001" protocol="udp"') == 4
+            guest.run(f"test -d {STATE}/raftos")
+        report(f"site.yml with inventory.paper: {result.seconds:.1f} s")
 
-    def test_playbooks_refuse_another_engine_and_other_members(self, machines: tuple[Control, Cluster]) -> None:
-        control, _ = machines
+    def test_nodes_run_the_papers_design(self, paper_machines: tuple[Control, Cluster]) -> None:
+        _, cluster = paper_machines
+        for guest in cluster.guests:
+            assert until(functools.partial(cluster.status, guest), "a status", 60)["engine"] == "raftos"
+            (listed,) = json.loads(guest.run("p2pfl-node study list --json"))
+            assert listed["study"]["privacy"]["exchange"] == "sealed"
+            assert listed["study"]["delivery"]["mode"] == "broadcast"
+            assert _weight_shapes(cluster, guest) == [[128, 784], [2096, 128], [10, 2096]]
+
+        def leader_period_s() -> float | None:
+            statuses = filter(None, map(cluster.status, cluster.guests))
+            return max((status["period_left_s"] or 0 for status in statuses), default=None)
+
+        assert until(leader_period_s, "a leader with a limited period", 60) <= 86_400
+        initial, trained, *_ = json.loads(cluster.guests[0].get("/v1/lineage"))
+        assert trained["metrics"]["loss"] < initial["metrics"]["loss"]
+
+    def test_playbooks_refuse_another_engine_and_other_members(self, paper_machines: tuple[Control, Cluster]) -> None:
+        control, _ = paper_machines
         assert "cannot change its engine" in _refusal(control, "site.yml", p2pfl_node_engine="p2pfl")
         assert "cannot add or remove" in _refusal(control, "add_node.yml")
-        del control.variables["p2pfl_node_engine"]
+        control.variables["p2pfl_node_engine"] = "p2pfl"  # the default, so that only the settings name raftos
         control.settings["consensus"] = {"engine": "raftos"}
         assert "cannot add or remove" in _refusal(control, "remove_node.yml", p2pfl_node_gone="node4")
 
-    def test_training_continues_after_a_killed_leader(self, machines: tuple[Control, Cluster]) -> None:
-        _, cluster = machines
+    def test_training_continues_after_a_killed_leader(self, paper_machines: tuple[Control, Cluster]) -> None:
+        _, cluster = paper_machines
         leader, term = cluster.wait_leader()
         rest = cluster.others(leader)
         leader.power_off()
         successor, new_term = cluster.wait_new_leader(rest, term)
         version = cluster.version(successor)
-        cluster.wait_version(version + 2, rest)
+        cluster.wait_version(version + 2, rest, within_s=PAPER_ROUNDS_TIMEOUT_S)
 
         leader.boot()
         leader.wait_up()
-        cluster.wait_version(version + 3)
+        cluster.wait_version(version + 3, within_s=PAPER_ROUNDS_TIMEOUT_S)
         report(f"{successor.name} leads term {new_term}, and all have the same {cluster.check_lineages()} models")

@@ -9,6 +9,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
+from appliance.local.cluster import LocalCluster
 from appliance.local.demo import scenario
 from appliance.local.demo.scenario import DemoScenario
 from appliance.sdk.views.status import Status, UpdateView
@@ -86,3 +87,15 @@ def test_poll_fails_when_node_retrains_for_same_round() -> None:
         node.progress = 0.4
         with pytest.raises(OperatorError, match=r"node1 .*retraining"):
             demo.poll()
+
+
+def test_resignation_ends_when_the_same_node_is_elected_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With raftos, the node that has resigned may win the next election."""
+    terms = iter([STATUS.term, STATUS.term, STATUS.term + 1])
+    node = SimpleNamespace(name="node1", is_running=True, config=SimpleNamespace(state=None))
+    node.status = lambda: msgspec.structs.replace(STATUS, leader="node1", term=next(terms), model=None, update=None)
+    monkeypatch.setattr(scenario, "NodeApi", lambda _: SimpleNamespace(resign=lambda: None))
+
+    with closing(DemoScenario(LocalCluster([node]), ROUNDS, NullDisplay())) as demo:
+        demo.resign()
+    assert next(terms, None) is None, "it waits for a later term"
