@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from appliance.study_setup.study_file import load_study
+from tests.code_blocks import join_continuations
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, install_script, report
 from tests.end_to_end.system.control import PLAYBOOKS, TOOLS
 from tests.end_to_end.system.guests import CONTROL, sh
@@ -92,7 +93,7 @@ def banks(guest, tmp_path):
 @pytest.mark.usefixtures("banks")
 def test_installed_node_runs_the_tutorials_study_to_its_predictions(guest):
     guest.run(INSTALL_NODE)
-    page = (ROOT / "docs/tutorials/tabular-data.md").read_text()
+    page = join_continuations((ROOT / "docs/tutorials/tabular-data.md").read_text())
     commands = page.partition("## From tables to predictions")[2].split("```")[1]
     for command in re.findall(r"^(p2pfl-node (?:study|model) .*) --config \S+$", commands, re.MULTILINE):
         report(f"{command}\n{guest.run(f'{command} </dev/null 2>&1')}")
