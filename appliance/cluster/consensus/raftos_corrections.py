@@ -1,6 +1,6 @@
 """Replaces the methods of raftos 0.2.6 that depart from Raft (Ongaro and Ousterhout 2014, figure 2).
 
-The messages stay those of raftos. docs/internals/consensus.md lists each correction.
+The messages stay those of raftos. docs/internals/consensus.md says what remains weaker.
 """
 
 import asyncio
