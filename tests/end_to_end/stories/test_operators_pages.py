@@ -11,13 +11,14 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.process.waiting import until
-from tests.end_to_end.stories.machines import EACH, Machine, blocks, machines, needs_machines
+from tests.end_to_end.stories.machines import EACH, ROOT, Machine, blocks, machines, needs_machines
 
 CA_HOST = "10.0.0.10"
 NODES = {"node1": "10.0.0.11", "node2": "10.0.0.12", "node3": "10.0.0.13"}
 NEW = "node4"
 PKI = "/etc/p2pfl-node/pki"
 CONFIGURATION = "/etc/p2pfl-node/node.toml"
+SCRIPT_HEADINGS = ("Add training data", "Prepare and start a study")
 
 
 pytestmark = needs_machines
@@ -105,20 +106,50 @@ def test_installation_and_operation_pages_run_as_written(fleet: Fleet) -> None:
 
 
 def _install(fleet: Fleet) -> None:
+    script_blocks = blocks("operations/rhel.md", *SCRIPT_HEADINGS)
     for host, commands in blocks("operations/rhel.md"):
+        if (host, commands) in script_blocks:
+            continue
         if "pki issue" in commands:
             fleet.copy_csrs()
         elif "install -m 0644" in commands:
             fleet.copy_certificates()
         elif commands.startswith("p2pfl-node status"):
             _wait_until(fleet.nodes["node2"], "p2pfl-node status", "No studies yet")
-        elif "loans.csv" in commands:
-            (fleet.nodes["node1"].home / "loans.csv").touch()
         # The page's study runs one round per minute. With faster rounds, keep the versions that are exported.
         quicker = commands.replace('data = "digits"\n', 'data = "digits"\n[rounds]\ninterval_s = 10\n')
         fleet.run(host, quicker.replace("[identity]\n", "[models]\nkeep = 100\n\n[identity]\n"))
     fleet.nodes["node3"].run("p2pfl-node study approve digits")
     _wait_until(fleet.nodes["node3"], "p2pfl-node model list", " 3/3 ")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_installation_page_leads_to_a_private_script_at_three_prepared_sites(fleet: Fleet) -> None:
+    _install(fleet)
+    for machine, site in zip(fleet.nodes.values(), "abc", strict=False):
+        # The page writes to /srv, which is otherwise the host's.
+        machine.run(f"mount -t tmpfs tmpfs /srv; python $ROOT/examples/digit_sites.py; mv {site} letters")
+    for host, commands in blocks("operations/rhel.md", SCRIPT_HEADINGS[0]):
+        fleet.run(host, commands)
+
+    start, approve, export = (commands for _, commands in blocks("operations/rhel.md", SCRIPT_HEADINGS[1]))
+    [privacy] = re.findall(r"`(--epsilon [^`]+)`", (ROOT / "docs/operations/rhel.md").read_text())
+    author = fleet.nodes["node1"]
+    author.run("install -D $ROOT/examples/private_pytorch.py src/train.py")
+    start = start.replace("src/train.py", f"src/train.py {privacy}")
+    # The confirmation needs a terminal.
+    start = re.sub(r"p2pfl-node study prepare .*", r"echo y | script -qec '\g<0>' /dev/null", start)
+    author.run(start, within_s=240)
+
+    for name in ("node2", "node3"):
+        review = _wait_until(fleet.nodes[name], "p2pfl-node study show letters", "--digest")
+        digest = re.findall(r"--digest (\w+)", review)[0]
+        fleet.nodes[name].run(approve.replace("DIGEST", digest), within_s=240)
+
+    printed = author.run(export, within_s=240)
+    assert 0 < float(re.findall(r"finished: .* epsilon ([\d.]+) of 3", printed)[0]) <= 3
+    assert (author.home / "letters.safetensors").exists()
 
 
 def _operation_blocks() -> list[tuple[str, str]]:
