@@ -1,4 +1,4 @@
-# The manual's site: make docs. It uses no third-party plug-in, and loads nothing from the internet.
+# The manual's site: make docs. It builds with any theme, and loads nothing from the internet.
 site_name: p2pfl-node
 use_directory_urls: false
 exclude_docs: |
@@ -15,6 +15,36 @@ validation:
   absolute_links: warn
   unrecognized_links: warn
   anchors: warn
+
+hooks: [docs/python_reference.py]
+
+plugins:
+  - search
+  - mkdocstrings:
+      enable_inventory: false
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false  # the build reads the source, and imports no PyTorch
+            preload_modules: [appliance]
+            extensions: [docs/python_reference.py]
+            filters: ["!^_"]
+            members_order: source
+            group_by_category: false
+            merge_init_into_class: true
+            heading_level: 3
+            show_root_heading: true
+            show_object_full_path: true
+            show_bases: false
+            show_source: false
+            separate_signature: true
+            show_signature_annotations: true
+            line_length: 76
+            docstring_section_style: list
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
 
 markdown_extensions:
   - pymdownx.highlight

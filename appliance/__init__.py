@@ -5,5 +5,6 @@ import sys
 from appliance.moved_modules import MovedModuleFinder
 
 __version__ = "0.8.0"
+"""The installed release, as a string."""
 
 sys.meta_path.append(MovedModuleFinder())

@@ -15,17 +15,34 @@ MISSING = -1
 
 
 class AnalysisError(Exception):
-    """Ends an analysis with a message that all members read. Raise it only because of the totals or the options."""
+    """Ends an analysis with a message that all members read.
+
+    Both its cause and its text may depend only on the totals and the options.
+    """
 
 
 class Rows(Protocol):
-    """This site's table. Each method returns a new array with one element for each row."""
+    """This site's table, which an analysis gets as its first argument.
+
+    ```python
+    def analysis(rows, options):
+        age = rows.numbers("age")
+        (count,) = yield [np.sum(age >= 65)]
+        return {"cohort": {"older patients": [count]}}
+    ```
+
+    The table's columns and values are already mapped. It includes any ``held_out`` file, but no empty rows or totals.
+    Each method returns a new array with one element for each row.
+    """
 
     def numbers(self, column: str) -> NDArray[np.float64]:
-        """Return a numeric column. A missing value is NaN."""
+        """Return a numeric column. A missing value is NaN, and dates are days since 1970."""
 
     def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
-        """Return each row's index in ``values``, or -1 if its value is missing. Any other value is an error."""
+        """Return each row's index in ``values``, or -1 if its value is missing.
+
+        Any other value is an error, which stays at the site.
+        """
 
 
 class DatedRows(Rows, Protocol):
@@ -85,7 +102,19 @@ def with_error(part: Sums[T]) -> Sums[T | str]:
 def together(parts: Mapping[K, Sums[T]]) -> Sums[dict[K, T]]:
     """Run several generators in the same sums, and return their results by key.
 
-    The generator that needs the most sums sets the number of sums.
+    ```python
+    def total(rows, column):
+        (value,) = yield [np.nansum(rows.numbers(column))]
+        return value
+
+    def analysis(rows, options):
+        parts = {name: total(rows, name) for name in ("cost", "days")}
+        totals = yield from together(parts)
+        return {"stay": {"daily cost": [totals["cost"] / totals["days"]]}}
+    ```
+
+    ``Sums[T]`` is a generator that yields lists of arrays, receives their totals, and returns a ``T``. The generator
+    that needs the most sums sets the number of sums.
     """
     results: dict[K, T] = {}
     answers: dict[K, Any] = dict.fromkeys(parts)  # sending None starts a generator

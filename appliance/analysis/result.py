@@ -43,18 +43,28 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 
 
 class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One table of a result.
+    """One table of an analysis's result. A plain dictionary of columns also works.
+
+    ```python
+    ResultTable(columns={"mean": [61.5]}, title="Age in years", rows=412)
+    ```
+
+    Each attribute is also an optional argument.
+    See docs/reference/operator-api.md#get-v1studiesnameresult-the-result-of-an-analysis.
 
     Attributes:
-        columns: lists of equal length, by name. NaN becomes None.
-        title: one line that says what the table shows.
-        rows, rows_left_out: the numbers of used and of unused rows. A suppressed count is a string.
-        method: the built-in method that produced the table. The method selects the derived columns and the plot.
-        details: further values, such as the number of events.
-        error: the reason why this table could not be computed. The other tables are valid.
-        sites: the number of sites that have rows in the table; None if unknown.
-        warnings: what a reader must know before relying on the table.
-        covariance: the covariance matrix of a regression's estimates, in the order of the estimates.
+        columns: Equally long lists of numbers or strings, by name. NaN becomes None.
+        title: One line that says what the table shows.
+        rows: The number of rows that were used. A suppressed count is a string.
+        rows_left_out: The number of rows that were not used. A suppressed count is a string.
+        details: Further values, such as the number of events.
+        error: The reason why this table could not be computed. The other tables are valid.
+        method: Reserved for the name of the built-in method, which selects the derived columns and the plot.
+        sites: Reserved for built-in methods: the number of sites that have rows in the table, or None if unknown.
+        warnings: Reserved for built-in methods: what a reader must know before relying on the table.
+        covariance: Reserved for built-in methods: the covariance matrix of a regression's estimates, in their order.
+        tests: Reserved for built-in methods: the chi-squared tests of a regression's terms.
+        layout: Reserved for built-in methods: how to show the table.
     """
 
     columns: dict[str, list[Cell]] = {}

@@ -8,7 +8,15 @@ class ApplianceError(Exception):
 
 
 class OperatorError(ApplianceError):
-    """An error that the node's operator can fix. Its message is one sentence that includes the remedy."""
+    """An error that the user or the node's operator can fix. Its message names the cause and the remedy.
+
+    ```python
+    try:
+        node.stop("digits")
+    except OperatorError as error:
+        print(error)
+    ```
+    """
 
 
 class TrackerError(OperatorError):
@@ -16,7 +24,10 @@ class TrackerError(OperatorError):
 
 
 class NodeGoneError(OperatorError):
-    """The node does not respond: it is restarting, or is not running."""
+    """The node is not running, is restarting, or has not responded in time.
+
+    The methods ``draft``, ``report``, ``export`` and ``predict`` of ``Node`` raise a plain ``OperatorError`` instead.
+    """
 
 
 class ConfigurationError(OperatorError, ValueError):

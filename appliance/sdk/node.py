@@ -1,11 +1,4 @@
-"""Python client for the local node, for notebooks and scripts. Results are flat dicts, suitable for pandas.
-
-node = Node()
-node.start("mortgages.toml")
-for model in node.watch("mortgages"):
-    print(model["version"], model["accuracy"])
-weights = node.weights("mortgages")
-"""
+"""Python client for the local node, for notebooks and scripts. Results are flat dicts, suitable for pandas."""
 
 import logging
 import os
@@ -192,22 +185,47 @@ log = logging.getLogger(__name__)
 
 
 class Node:
-    """Client for the local node: the Python equivalent of ``p2pfl-node study``.
+    """A client of the local node, which manages studies from a notebook or a script.
 
-    Every method raises OperatorError if the operation fails. Those that run no command raise its subclass
-    NodeGoneError if the node does not respond.
+    This example starts a study, follows its progress, and loads the best model:
+
+    ```python
+    from p2pfl_node import Node
+
+    node = Node()
+    study = {
+        "name": "few-digits",
+        "task": {"name": "ann", "data": "digits"},
+        "rounds": {"last": 3, "interval_s": 1.0},
+        "privacy": {"exchange": "sum", "site_metrics": "shared"},
+    }
+    node.start(study)
+    for model in node.watch("few-digits"):
+        print(model["version"], model["accuracy"])
+    weights = node.weights("few-digits", "best")
+    ```
+
+    Methods that list something return *rows*, which are flat dictionaries that ``pandas.DataFrame`` accepts. Times are
+    ``datetime`` objects. Every method raises ``OperatorError`` if it fails.
+
+    ``draft``, ``report``, ``export`` and ``predict`` run the ``p2pfl-node`` command, so it must be installed on this
+    machine. The other methods raise ``NodeGoneError`` if the node does not respond.
+
+    Args:
+        config: The node's configuration file. The default is ``P2PFL_CONFIG``, or else the installed node's file.
     """
 
     def __init__(self, config: Path | str | None = None) -> None:
-        """Create a client for the node with the configuration file ``config``.
-
-        The default is the file in the environment variable P2PFL_CONFIG, or else the installed node's file.
-        """
         self._file = Path(config or os.environ.get("P2PFL_CONFIG") or DEFAULT_PATH)
         self._api = NodeApi(load(self._file).state)
 
     def studies(self) -> list[Row]:
-        """Return one row per study, with its state, its progress and the metrics of its best model."""
+        """Return one row per study, with its state, its progress, its ``best`` version and that model's pooled metrics.
+
+        To choose a study, use ``compared.loss`` and the other ``compared`` columns. With ``site_metrics``, they omit
+        the external sites, which must not influence your choice, or cover just those sites if the study only evaluates.
+        ``compared_sites`` names the group. Unless it is ``all``, the AUROC is a mean over its sites.
+        """
         studies = self._api.studies(proposed=True)
         notes = compare_studies(studies)
 
@@ -218,11 +236,17 @@ class Node:
         return rows
 
     def datasets(self) -> list[dict[str, Any]]:
-        """Return one row per site, published dataset and column. A site without any has one row, with its ``state``."""
+        """Return one row for each column that a site has published, with its ``type`` and frequent ``values``.
+
+        A site that has published nothing appears as one row with its ``state``.
+        """
         return description_rows(self._api.datasets())
 
     def members(self) -> list[Row]:
-        """Return one row per member, with its address and, if it has its own trust anchor, its fingerprint."""
+        """Return one row per member, with its address, and whether it ``votes``.
+
+        A member that has its own trust anchor also has a ``fingerprint``.
+        """
         view = self._api.members()
         addresses = {**view.voters, **view.learners}
 
@@ -239,7 +263,10 @@ class Node:
         return rows
 
     def member_requests(self) -> list[Row]:
-        """Return one row per pending membership change: who asked, how many more must ask, and with which command."""
+        """Return one row per pending membership change: who asked, how many more must ask, and with which command.
+
+        See docs/reference/operator-api.md#get-v1elections-and-get-v1members-role-changes-and-membership.
+        """
         rows = []
         for request in self._api.members().requests:
             row = msgspec.structs.asdict(request)
@@ -258,7 +285,15 @@ class Node:
         return rows
 
     def models(self, study: str) -> list[Row]:
-        """Return one row per model version of a study, oldest first. For an analysis, the list is empty."""
+        """Return one row per model version of a study, oldest first. For an analysis, the list is empty.
+
+        ```python
+        pandas.DataFrame(node.models("risk")).plot(x="version", y="loss")
+        ```
+
+        In a row, ``held_out`` is the number of validation samples, and ``own.NAME`` is a custom metric.
+        For the other columns, see docs/reference/operator-api.md#get-v1lineage-model-versions.
+        """
         for details in self._api.studies(archived=True, name=study):
             if details.view.name == study and details.view.is_analysis:
                 return []
@@ -267,8 +302,8 @@ class Node:
     def site_results(self, study: str, version: int | VersionAlias | None = None) -> list[Row]:
         """Return one row per site and model version, if the study sets ``privacy.site_metrics = "shared"``.
 
-        The cluster retains these results for the best model and for recent models. ``version`` selects one model:
-        a number, ``"best"`` or ``"latest"``. By default, all retained results are returned.
+        The cluster retains these results for the best model and for recent models. ``version`` selects one model. By
+        default, all retained results are returned. See docs/reference/operator-api.md#results-for-each-site.
         """
         if version is not None:
             return site_rows(self._api.lineage_entry(version, study))
@@ -283,9 +318,10 @@ class Node:
 
         For a training or an evaluation, they summarize the best model so far: ``performance`` has its metrics with
         their confidence intervals, and ``participation`` the sites that they describe.
+        See docs/reference/metrics.md#tables.
 
         For an analysis, they are its tables once it has finished. A table that has failed has only the column
-        ``error``, and is logged as a warning. If all tables have failed, OperatorError is raised.
+        ``error``, and is logged as a warning. If all tables have failed, ``OperatorError`` is raised.
         """
         view = self._api.study(study, archived=True).view
         if view.kind.has_model:
@@ -306,13 +342,13 @@ class Node:
         return tables
 
     def result_details(self, study: str) -> dict[str, Row]:
-        """Return one row for each table of an analysis, by name: its sites, rows, error and further values."""
+        """Return each analysis table's ``sites``, ``rows``, ``rows_left_out``, ``error`` and further values."""
         return self._api.result(study).details
 
     def settings(self, study: str) -> dict[str, Any]:
-        """Return a study's complete settings, including defaults. With a new name, they can be passed to ``start``.
+        """Return a study's complete settings, including defaults. You can edit them, and start them under another name.
 
-        Like ``study show``, this counts as this site's review: see ``approve``.
+        Like ``study show``, this counts as this site's review for ``approve``.
         """
         details = self._api.study(study, archived=True)
         if warning := approval.record_review(self._api, study, details):
@@ -323,10 +359,19 @@ class Node:
         return settings
 
     def draft(self, name: str, **options: object) -> Path:
-        """Write the study file NAME.toml as ``study new`` does, print its summary, and return its path.
+        """Write the study file ``NAME.toml`` as ``study new`` does, and return its path.
 
-        ``options`` are the command's, such as ``label="died", exclude=["stay"], all_sites=True``. Python's keywords
-        get an underscore: ``class_`` and ``from_``.
+        ```python
+        path = node.draft("risk", label="died", all_sites=True)
+        node.start(path)
+        ```
+
+        Read the summary that it prints, which shows any values copied from your data.
+
+        Args:
+            name: The study's name.
+            **options: The options of ``study new``. Pass a list to repeat an option, and write ``--class`` and
+                ``--from`` as ``class_`` and ``from_``.
         """
         options = {key.removesuffix("_"): value for key, value in options.items()}
         report = run_command(self._file, "study new", [name], options)
@@ -336,8 +381,12 @@ class Node:
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
         """Start a study on the cluster, approve it at this site, and return its name.
 
-        ``study`` is the path of a study file, or a mapping with the same content.
-        A key without effect is logged as a warning.
+        If the node requires approvals, only root can call ``start``, ``approve`` and ``refuse``, so other users call
+        ``propose``.
+
+        Args:
+            study: The path of a study file, or a dictionary with the same content. A key without effect is logged as a
+                warning.
         """
         parsed, initial, bundle = _read_study(study)
         approval.approve_and_start(self._file, parsed, initial, bundle)
@@ -347,6 +396,7 @@ class Node:
         """Like ``start``, but approve nothing, so that no root is needed.
 
         The study waits at this node until this site approves it, or an approval of variants covers it.
+        See docs/reference/approvals.md#proposals.
         """
         parsed, initial, bundle = _read_study(study)
         view = proposals.propose(self._api, parsed, initial, bundle)
@@ -365,14 +415,17 @@ class Node:
     ) -> None:
         """Allow a study to use this site's data, and start it if it is a proposal. Review its ``settings`` first.
 
-        ``variants`` is the total number of the study's variants that the approval covers; 0 only withdraws that.
-        For a script, ``allow`` lists the values that they may give its arguments: ``{"--lr": [0.1, 0.03]}``.
-        All members read the ``note``. A ``UserWarning`` says if this site can't run the study.
+        A ``UserWarning`` says if this site can't run the study. See docs/reference/approvals.md.
 
-        If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
-        A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``.
-        Without ``digest``, the approval fails if the study has changed since this site last viewed it.
-        A proposal always needs ``digest``.
+        Args:
+            study: The study's name.
+            digest: The digest that you have reviewed, from ``studies``. The study is approved only if it still has this
+                digest. A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``. Without a digest, the
+                approval fails for a proposal, and for a study that has changed since this site last viewed it.
+            variants: The total number of the study's variants that the approval covers. 0 only withdraws the approval
+                of variants.
+            note: A text that all members read.
+            allow: The values that variants may give a script's arguments, such as ``{"--lr": [0.1, 0.03]}``.
         """
         if variants == 0 and not allow:
             approval.withdraw_variants(self._file, study, note)
@@ -386,7 +439,10 @@ class Node:
             warnings.warn(warning, stacklevel=2)
 
     def refuse(self, study: str, *, note: str = "") -> None:
-        """Deny a study any further use of this site's data. That includes deleted studies with its name."""
+        """Deny a study any further use of this site's data. That includes deleted studies with its name.
+
+        All members read the ``note``.
+        """
         refusal = approval.refuse(self._file, study, note)
         if refusal.warning:
             warnings.warn(refusal.warning, stacklevel=2)
@@ -404,12 +460,11 @@ class Node:
         self._api.submit_request(SetStudyState(study=study, to="stop"))
 
     def watch(self, study: str) -> Iterator[Row]:
-        """Yield each row of ``models`` as soon as the model has been evaluated, until the study is finished.
+        """Yield each row of ``models`` once its model has been evaluated or superseded, until the study is finished.
 
-        The first row is the first evaluated model. That is not version 0 if the study starts with a statistics round,
-        which only collects statistics of the sites' data.
-        A warning is logged when the study is waiting or the node is restarting.
-        An analysis has no models: the iteration only waits for its end, after which ``result`` can be called.
+        Version 0 is omitted if it was not evaluated, as when the study begins with a statistics round.
+        The iteration has no timeout. It logs a warning while the study waits or the node restarts.
+        For an analysis, it yields nothing and only waits for the end, after which you can call ``result``.
         """
         proposals.await_start(self._api, study, on_wait=_log_wait)
 
@@ -458,10 +513,10 @@ class Node:
             time.sleep(POLL_INTERVAL_S)
 
     def weights(self, study: str, version: int | VersionAlias | None = None) -> dict[str, Any]:
-        """Return a model's tensors by name: PyTorch tensors if torch is imported, otherwise NumPy arrays.
+        """Return a model's state dict, with NumPy arrays unless you have imported PyTorch.
 
-        ``version`` is a number, ``"best"`` or ``"latest"``. It defaults to the best evaluated model, or to the latest
-        model if none has been evaluated. The version number is logged at level INFO.
+        ``version`` defaults to the best model, or to the latest model if none has been evaluated. The version's number
+        is logged at level INFO.
         """
         view = self._api.study(study, archived=True).view
         require_training(view)
@@ -498,12 +553,22 @@ class Node:
     ) -> Any:
         """Predict the rows of a pandas DataFrame or of a file, or a directory of images.
 
-        Without ``out``, return a DataFrame of predictions with the index of ``table``, and write nothing to disk. Its
-        ``attrs["personalized"]`` says whether this site's local model took part, and ``attrs["summary"]`` has what the
-        command prints.
-        With ``out``, write the rows and their predictions to that file, and return its path. If the local model took
-        part, the summary is logged as a warning.
-        ``options`` are those of ``p2pfl-node model predict``, such as ``threshold=0.2`` or ``common=True``.
+        ```python
+        predictions = node.predict("risk", pandas.read_csv("patients.csv"))
+        ```
+
+        Args:
+            study: The study's name.
+            table: A DataFrame or a path. DataFrames need pandas and PyArrow, and a named index counts as a column.
+            out: The file for the rows and their predictions. Without it, nothing is written to disk. If this site's
+                local model was used for the file, the command's summary is logged as a warning.
+            version: The version of the model.
+            **options: The options of ``p2pfl-node model predict``, such as ``threshold=0.2`` or ``common=True``.
+
+        Returns:
+            The path ``out``, or else a DataFrame of predictions with the index of ``table`` and with classes as
+            strings. Its ``attrs["summary"]`` holds the command's output, and ``attrs["personalized"]`` says whether
+            this site's local model was used.
         """
         is_frame = not isinstance(table, str | os.PathLike)
         source = "the frame" if is_frame else table

@@ -59,37 +59,45 @@ def send_result(node: Requester, number: int, result: Result) -> list[str]:
 
 
 class Work:
-    """One unit of work requested by the node.
+    """One request to train or evaluate the global model, which ``Site.work`` yields. Handle it in this order:
+
+    ```python
+    model.load_state_dict(work.weights)
+    metrics = evaluate(model)
+    train(model, work.epochs)
+    work.submit(model.state_dict(), samples=600, metrics=metrics)
+    ```
 
     Attributes:
-        kind: the type of work. Training anyway for ``judge`` and ``describe`` is harmless.
+        epochs: The number of epochs to train: the study's ``training.epochs`` for ``train``, and otherwise 0.
+        kind: The type of work. Training anyway for ``judge`` and ``describe`` is harmless.
 
             - ``first``: submit the study's untrained initial model.
-            - ``train``: train from the base model.
-            - ``judge``: evaluate the base model, and submit only its metrics.
+            - ``train``: train from the global model.
+            - ``judge``: evaluate the global model, and submit only its metrics.
             - ``describe``: a statistics round; submit only the number of samples.
-        number: an ID that is unique on this node.
-        round: the round that the work belongs to, counted across all studies. For an initial model, the next round.
-        study_round: the number of the study's training round, from 1; 0 outside the training rounds. Use it for
+        study: The contents of the study file, with all defaults. ``study["training"]`` has the hyperparameters.
+        study_round: The number of the study's training round, from 1, or 0 outside the training rounds. Use it for
             learning rate schedules and random seeds.
-        epochs: the study's ``training.epochs`` for ``train``, and otherwise 0.
-        base: the digest of the base model, which is the global model to start from; None if there is no model yet.
-        study: the contents of the study file. ``study["training"]`` has the hyperparameters.
-        task: the fingerprint of the study's task: its name, version and a hash of its tensor layout.
-        classes: the number of classes, or 0 if the task is not classification.
-        metrics: the names of the task's custom metrics, which ``counts`` must include.
-        site: this site's name.
-        _defines_metrics: whether the submitted metrics become those of a new study.
+        round: The round of the work, counted across all studies. For an initial model, it is the next round.
+        number: An ID that is unique on this node.
+        base: The digest of the global model to start from, or None if there is no model yet.
+        task: The fingerprint of the study's task: its name, its version and a hash of its tensor layout.
+        classes: The number of classes, or 0 if the task is not classification.
+        metrics: The names of the task's custom metrics, which ``counts`` must include.
+        site: This site's name.
+        order: The whole request. See docs/reference/site-api.md#work-order-fields.
     """
 
     _defines_metrics = False
+    """Whether the submitted metrics become those of a new study."""
 
     def __init__(self, site: Requester, order: Mapping[str, Any], model: ProgramModel | None = None) -> None:
         """``order`` is the work order as decoded from the node's JSON."""
         self._site = site
         self._model = model or ProgramModel()
         self._base: Content = b""
-        self.order = order
+        self.order: Mapping[str, Any] = order
 
         self.kind: str = order["kind"]
         self.number: int = order["number"]
@@ -106,11 +114,14 @@ class Work:
 
     @property
     def weights(self) -> dict[str, Any]:
-        """The base model's float32 tensors in the order of ``initial``: PyTorch's if it is imported, else NumPy's."""
+        """The global model's float32 tensors by name, in the order of ``initial``.
+
+        They are NumPy arrays unless you have imported PyTorch.
+        """
         return self._model.weights(self._read_base())
 
     def state_dict(self) -> dict[str, Any]:
-        """Return ``weights`` in the dtypes of ``initial``. The mean of integers is rounded."""
+        """Return ``weights`` in the dtypes of ``initial``, with integers rounded and clipped."""
         return self._model.weights(self._read_base(), restores_dtypes=True)
 
     def _read_base(self) -> Content:
@@ -121,9 +132,14 @@ class Work:
         return self._base
 
     def progress(self, share: float, problem: str = "") -> Ending:
-        """Report the fraction done, 0 to 1. Return whether training must pause or stop.
+        """Report the progress of training.
 
-        ``problem`` is a warning for this node's operator that does not stop training.
+        Args:
+            share: The completed fraction, from 0 to 1.
+            problem: A warning for this node's operator, which does not stop training.
+
+        Returns:
+            ``""`` to continue, ``"pause"`` if training will resume later, or ``"stop"`` if the result is not needed.
         """
         body = json.dumps({"share": float(share), "problem": problem}).encode()
         response = self._post("progress", body)
@@ -144,21 +160,30 @@ class Work:
         multi_label: bool = False,
         validation_samples: int | None = None,
     ) -> bool:
-        """Submit the result, and return whether the node took it.
+        """Submit the result, and return whether the node accepted it. Most programs need four arguments:
+
+        ```python
+        work.submit(
+            weights, samples=600, metrics={"loss": 0.4}, validation_samples=150
+        )
+        ```
 
         Args:
-            weights: a state dict of PyTorch tensors or NumPy arrays, or safetensors bytes.
-            samples: the number of training samples.
-            counts: evaluation statistics of the base model on this site's validation set.
-            task, classes: only for an initial model: the task's fingerprint and its number of classes.
-            metrics: the metrics of the base model, **evaluated before training**, by name, with ``loss``, ``accuracy``
-                or the metric in ``rounds.watch``. For an initial model, this may instead be the names of the custom
-                metrics of ``counts``.
-            validation_samples: the number of samples that ``metrics`` were computed on. Defaults to ``samples``.
-            multi_label: only for an initial model: whether a sample may belong to any number of the classes.
-            epsilon: the study's total epsilon so far, if you train with differential privacy. It must never fall.
-            kept: evaluation statistics of the base model on further held-out samples. They are used for this site's
-                status and never leave the site.
+            weights: A state dict of PyTorch tensors or NumPy arrays, or safetensors bytes.
+            samples: The number of training samples, which weights the update.
+            metrics: The metrics of the global model, **evaluated before training**, by name, with ``loss``,
+                ``accuracy`` or the metric in ``rounds.watch``. For an initial model, this may instead be the names of
+                the custom metrics of ``counts``. See docs/reference/training-programs.md#metrics.
+            validation_samples: The number of validation samples, which weights the metrics. The default is ``samples``.
+            counts: The global model's ``Counts`` on this site's validation set, instead of ``metrics``. They are
+                shared.
+            kept: The global model's ``Counts`` on further validation samples. They appear in this site's status, and
+                never leave the site.
+            task: For an initial model, a string that identifies its task.
+            classes: For an initial model, its number of classes.
+            multi_label: For an initial model, whether a sample may belong to any number of the classes.
+            epsilon: The privacy budget that the study has spent at this site, if your program adds noise itself. It
+                must never fall. See docs/reference/training-programs.md#differential-privacy.
         """
         samples = to_count("samples", samples)
 
@@ -206,12 +231,17 @@ class Work:
         return encode_weights(weights)
 
     def judged(self, accuracy: float, loss: float) -> None:
-        """Report the validation metrics of the submitted weights, for this site's own status."""
+        """After ``submit``, report the validation metrics of the locally trained model to this site only."""
         metrics = {"accuracy": float(accuracy), "loss": float(loss)}
         self._post("judged", json.dumps(metrics).encode())
 
     def fail(self, reason: str, why: FailureKind = "task") -> None:
-        """Report a one-line failure reason to this node's operator. The node requests the work again later."""
+        """Report a failure to this node's operator. The node requests the work again later.
+
+        Args:
+            reason: One line that names the cause.
+            why: The kind of failure that other sites see. Pass ``"privacy"`` if the privacy budget is spent.
+        """
         self._post(f"failure?why={why}", reason.encode())
 
     def _send(self, result: Result) -> bool:

@@ -13,12 +13,13 @@ _SCHEMA = "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor"
 
 
 def declare_operators() -> None:
-    """Let a later import of torchvision succeed even if its C++ extension does not load.
+    """Make a CUDA build of torchvision importable with a CPU-only PyTorch.
 
-    The PyPI wheel is built for CUDA, so with a CPU-only torch the import fails on two missing operators that few
-    programs call. They are declared only after that failure: an extension that loads aborts the process if they exist.
-    torchvision is not imported here, because that costs seconds and memory, and most tasks don't use it.
+    In a program that you start yourself, call it before anything imports torchvision. Without it, the import fails on
+    two missing operators that few programs call.
     """
+    # The operators are declared only after the import has failed: an extension that loads aborts the process if they
+    # exist. torchvision is not imported here, because that costs seconds and memory, and most tasks don't use it.
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         position = sys.meta_path.index(PathFinder)
         sys.meta_path.insert(position, _Finder())

@@ -35,29 +35,54 @@ def federate(
 ) -> Iterator[int]:
     """Replace ``range`` in a training loop, whose body trains ``model`` for one epoch, or for one step.
 
-        for epoch in federate(model, evaluate, train_samples=900, val_samples=100, keep=[optimizer], epochs=10):
-            train_one_epoch()
+    ```python
+    def evaluate():
+        return {"loss": mean_loss(model, val_set)}
+
+    sizes = {"train_samples": len(train_set), "val_samples": len(val_set)}
+    keep = [optimizer]
+    for epoch in federate(model, evaluate, **sizes, keep=keep, epochs=10):
+        train_one_epoch(model, optimizer)
+    ```
 
     In a study, each round loads and evaluates the global model, yields its epochs or steps, and submits the weights.
     After the loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after
     each epoch, or after each twentieth of the steps. In a private study, the body must train with ``train_private``,
-    and the metrics stay at the site.
+    and the metrics stay at the site. For the exact rules, see docs/reference/training-programs.md.
 
     Args:
-        evaluate: returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``. Without it,
-            the study has no metrics.
-        train_samples, val_samples: the sizes of this site's training set and validation set.
-        keep: the objects whose state survives a restart, such as the optimizer and the scheduler. It stays at the site.
-        epochs: their number, or a range such as ``range(1, 11)``; None is one epoch. A study sets its own number.
-        steps: instead of ``epochs``, this site's number or range of steps, which it divides by the study's rounds.
-        local: the layers, parameters and buffers that stay at the site, as module types or patterns of names.
-        same: the values that must equal those of the starting site, by name. All members get a hash of each value.
-        personal_epochs: how many of the last ``epochs`` this site trains by itself, once the study has finished. After
-            the loop, ``model`` is then the site's own. Nothing about these epochs leaves the site.
-        site, study: for a script that you start yourself, the node's site socket and the study's name. ``site``
-            defaults to ``P2PFL_SITE``, and ``P2PFL_STUDY`` overrides ``study``.
+        model: The network to train. The global weights are loaded into it in place. All members get the initial
+            weights and buffers of the site that starts the study, except those in ``local``.
+        evaluate: Returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``. It takes no
+            arguments, and is called for each global model, in evaluation mode. Without it, the study has no metrics.
+            To get a classifier's pooled AUROC, return ``logits`` and ``targets`` with a row for each sample.
+            See docs/reference/metrics.md#scores-of-a-script.
+        train_samples: The size of this site's training set, which weights its update.
+        val_samples: The size of this site's validation set, which weights its metrics. ``evaluate`` requires it.
+        keep: The objects whose state must survive a pause or a restart, such as the optimizer and the scheduler. Each
+            is a dictionary, a ``torch.Generator``, or has ``state_dict`` and ``load_state_dict``. The state is saved
+            after each round, and stays at the site. See docs/reference/training-programs.md#kept-state.
+        epochs: The number of epochs, or a range such as ``range(1, 11)``. Outside a study, the default is one epoch. A
+            study runs its own number, which is ``rounds.last`` times ``training.epochs``.
+        site: The node's site socket, for a script that you start yourself. The default is ``P2PFL_SITE``. Without
+            either, the script trains alone.
+        study: The name of the study to join through ``site``. It is used only if ``P2PFL_STUDY`` is not set.
+        steps: This site's number or range of steps, instead of ``epochs``. The site divides them by the study's rounds,
+            and needs at least one step in each round. Sites may have different numbers of steps.
+        local: The layers, parameters and buffers that stay at the site, as module types or patterns of names, such as
+            ``[nn.BatchNorm2d, "head"]``. An entry that matches nothing is an error.
+            See docs/reference/training-programs.md#exchanged-tensors.
+        same: The values that must equal those of the starting site, by name, such as ``{"classes": classes}``. A site
+            with another value does not train. All members get a hash of each value, so they can confirm a guess.
+        personal_epochs: How many of the last ``epochs`` this site trains by itself, once the study has finished. After
+            the loop, ``model`` is then the site's personalized model. Nothing about these epochs leaves the site. They
+            can't be combined with ``steps``. See docs/reference/personalization.md#personal-epochs.
 
-    Raises OperatorError.
+    Returns:
+        The numbers of the epochs or steps to train. If a round is repeated, its numbers are yielded again.
+
+    Raises:
+        OperatorError: An argument is invalid, or the script does not fit the study.
     """
     arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
     schedule = _choose_schedule(epochs, steps, personal_epochs)

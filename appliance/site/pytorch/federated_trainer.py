@@ -40,18 +40,38 @@ def federate_trainer(
 ) -> None:
     """Make the next ``trainer.fit`` of Lightning, or ``trainer.train`` of Hugging Face, take part in a study.
 
-        federate_trainer(trainer, train_samples=len(train_set), val_samples=len(val_set))
-        trainer.fit(model, train_loader, val_loader)
+    ```python
+    federate_trainer(
+        trainer, train_samples=len(train_set), val_samples=len(val_set)
+    )
+    trainer.fit(model, train_loader, val_loader)  # or trainer.train()
+    ```
 
     The trainer gets the study's number of epochs, or divides its ``max_steps`` by the study's rounds, so its schedule
-    spans the study. It validates and saves only global models. Its optimizer, scheduler and gradient scaler survive a
-    restart, like any further objects in ``keep``. Outside a study, the trainer is unchanged. The other arguments are
-    those of ``federate``.
+    spans the study. It validates and saves only global models. Outside a study, the trainer is unchanged.
+    For the exact rules, see docs/reference/training-programs.md#lightning-and-hugging-face.
 
-    With ``scores``, the study gets a classifier's results, such as the pooled AUROC. They come from the logits and
-    labels of Hugging Face's evaluation, or from the ``logits`` and ``targets`` that ``validation_step`` returns.
+    Args:
+        trainer: A ``Trainer`` of ``lightning``, ``pytorch_lightning`` or ``transformers``, or of a subclass.
+        train_samples: The size of this site's training set, which weights its update.
+        val_samples: The size of this site's validation set, which weights its metrics. It is required if the trainer
+            has a validation set.
+        keep: Further objects whose state must survive a pause or a restart, as in ``federate``. The trainer's
+            optimizer, scheduler and gradient scaler are always kept.
+        site: The node's site socket, for a script that you start yourself. The default is ``P2PFL_SITE``. Without
+            either, the script trains alone.
+        study: The name of the study to join through ``site``. It is used only if ``P2PFL_STUDY`` is not set.
+        local: The layers, parameters and buffers that stay at the site, as module types or patterns of names, such as
+            ``[nn.BatchNorm2d, "head"]``. An entry that matches nothing is an error.
+        same: The values that must equal those of the starting site, by name, such as ``{"classes": classes}``. A site
+            with another value does not train. All members get a hash of each value, so they can confirm a guess.
+        scores: Whether the study gets a classifier's results, such as the pooled AUROC. They come from the logits and
+            labels of Hugging Face's evaluation, or from the ``logits`` and ``targets`` that Lightning's
+            ``validation_step`` returns. See docs/reference/metrics.md#scores-of-a-script.
 
-    Raises OperatorError.
+    Raises:
+        OperatorError: ``trainer`` is no such trainer, or its library is too old. A study with differential privacy is
+            an error too, because a trainer adds no noise.
     """
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     library = next((name for name in LOWEST_VERSIONS if name in packages), None)

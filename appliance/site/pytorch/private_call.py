@@ -41,18 +41,27 @@ def train_private(
 ) -> None:
     """Train one epoch with DP-SGD. Call it once for each epoch that ``federate`` yields.
 
-        for epoch in federate(model, evaluate, train_samples=900, val_samples=100, keep=[optimizer], epochs=10):
-            train_private(model, optimizer, train_set, nn.functional.cross_entropy, batch_size=64)
+    ```python
+    loss_fn = nn.functional.cross_entropy
+    keep = [optimizer]
+    for epoch in federate(model, train_samples=900, keep=keep, epochs=10):
+        train_private(model, optimizer, train_set, loss_fn, batch_size=64)
+    ```
 
     In a study with ``privacy.epsilon``, the site's ledger sets the noise. Anywhere else, the call clips each sample's
     gradient, and adds no noise. It returns nothing, because a training loss would not be private.
+    See docs/guides/differential-privacy.md#make-your-own-network-private.
 
     Args:
-        train_set: ``train_set[i]`` is one sample's ``(inputs, target)``.
-        loss_fn: is called as ``loss_fn(model(inputs), target)``, on a batch of one sample.
-        batch_size: the mean size of a batch. In a private study, it must equal ``training.batch_size``.
+        model: The network that you have passed to ``federate``.
+        optimizer: The optimizer of the network's parameters. It takes one step for each batch.
+        train_set: A map-style dataset, in which ``train_set[i]`` is one sample's ``(inputs, target)``.
+        loss_fn: Is called as ``loss_fn(model(inputs), target)`` on a batch of one sample, and returns one number.
+        batch_size: The mean size of a batch. In a private study, it must equal ``training.batch_size``.
 
-    Raises OperatorError.
+    Raises:
+        OperatorError: The model, the optimizer, the loss or the dataset can't be used with DP-SGD, or a private study
+            makes the call outside the loop of ``federate``.
     """
     attempt = PrivateRound.current
     if attempt is not None:

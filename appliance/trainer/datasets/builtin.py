@@ -31,15 +31,18 @@ _MAX_HASHED_BYTES = 64 * 2**20
 
 
 def load(data: Data, cache: Path) -> Shard:
-    """Return this node's shard.
+    """Return this site's shard of a built-in image dataset, the digits or MNIST.
 
     Args:
-        data: the dataset's settings. Except for ``shard``, they must be identical on every node, or the shards overlap.
-        cache: directory in which the shard is cached on first use; created if missing.
+        data: The first argument of the task's factory. Except for ``shard``, its settings must be identical at all
+            sites, or the shards overlap.
+        cache: The directory in which the shard is cached on first use. It is created if it is missing.
+
+    Returns:
+        The shard, whose ``training`` and ``held_out`` each have the NumPy arrays ``images`` and ``labels``.
 
     Raises:
-        OperatorError: the settings are invalid; names the key and the allowed values.
-        StateError: the cache is unusable.
+        OperatorError: The settings are invalid, or the cache is unusable.
     """
     if data.source == "table":
         raise OperatorError("data.source is table, but image tasks need digits or mnist; use task.name tabular")

@@ -73,15 +73,16 @@ class MapStyle(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """An in-memory dataset.
+    """A task's dataset in memory.
+
+    It is faster than other datasets, and needs no ``Task.sample_ids`` because it identifies samples by their content.
+    Features and targets are each a tensor, or a mapping or tuple of tensors. Tensors on a GPU are copied to the CPU.
 
     Attributes:
-        features: [samples, ...] of any dtype; ``Task.inputs`` converts a batch of them to network inputs.
-        targets: [samples, ...], in the form that ``Task.loss`` expects.
-        persons: an integer for each sample, which is equal for the samples of one person. Shared metrics then need
-            enough persons, instead of samples.
-
-    Features and targets are a tensor, or a mapping or tuple of tensors. Tensors on a GPU are copied to the CPU.
+        features: The features [samples, ...], of any dtype. ``Task.inputs`` converts a batch of them.
+        targets: The targets [samples, ...], in the form that ``Task.loss`` expects.
+        persons: An integer ID for each sample, if a person has several samples. The minimum for sharing metrics then
+            counts persons instead of samples. See docs/reference/disclosure.md#few-validation-samples.
     """
 
     features: Nested
@@ -108,7 +109,7 @@ class Samples:
         return batch_length(self.targets)
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:  # noqa: ARG002 - no randomness
-        """See ``Rows.batches``."""
+        """Yield (features, targets) for each tensor of indices in ``places``. ``seed`` has no effect."""
         for indices in places:
             take = functools.partial(torch.index_select, dim=0, index=indices)
             yield map_tensors(take, self.features), map_tensors(take, self.targets)
@@ -125,15 +126,18 @@ class Samples:
 
 
 class Stored:
-    """Wraps a map-style dataset and loads it lazily, for data that is augmented or does not fit in memory.
+    """A task's dataset that is loaded lazily, for data that is augmented or does not fit in memory.
 
     Augmentation may use the global random generators of PyTorch, NumPy and Python, and MONAI's transforms. They are
     seeded per batch, so a repeated or resumed run draws the same numbers.
 
     Args:
-        dataset: supports ``len``, and ``dataset[index]`` returns (features, target).
-        workers: the number of prefetching processes; 0 loads in the training process.
-        collate_fn: merges a list of samples into (features, targets), for example with padding. None stacks them.
+        dataset: A map-style dataset, in which ``dataset[index]`` is (features, target).
+        workers: The number of prefetching processes. With 0, the training process loads the batches.
+        collate_fn: Merges a list of samples into (features, targets), for example with padding. None stacks them.
+
+    Attributes:
+        collate_fn (Callable[[list[Any]], Any] | None): The argument of that name.
     """
 
     _loading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
@@ -150,7 +154,10 @@ class Stored:
         return len(self._dataset)
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
-        """See ``Rows.batches``."""
+        """Yield (features, targets) for each tensor of indices in ``places``.
+
+        ``seed`` seeds the loading of the first batch, and is incremented for each further batch.
+        """
         from torch.utils.data import DataLoader  # noqa: PLC0415 - few tasks need it
 
         # The loader treats a whole batch as one item, so the worker that loads a batch also receives its seed.

@@ -177,13 +177,16 @@ def read_images(
 ) -> tuple[StoredImages, StoredImages, list[str]]:
     """Return the training set, the validation set and the notes of a site's directory of images, for a custom task.
 
+    See docs/reference/images.md.
+
     Args:
-        classes: the study's classes. Subdirectories are matched with them by name.
-        transform: augments a training image, float32 [3, size, size] from 0 to 1.
-        options: ``size``, ``bit_depth``, ``held_out``, ``group``, ``label`` and ``copies``, as for the built-in task.
+        data: The first argument of the task's factory.
+        classes: The study's classes. Subdirectories are matched with them by name.
+        transform: Augments a training image, which is float32 [3, size, size] from 0 to 1.
+        **options: ``size``, ``bit_depth``, ``held_out``, ``group``, ``label`` and ``copies``, as for the built-in task.
 
     Raises:
-        OperatorError: an option, the directory or an image is unusable.
+        OperatorError: An option, the directory or an image is unusable.
     """
     settings = TaskSettings(options={**options, "classes": classes})
     datasets = load_datasets(data, parse_image_options(settings), transform)

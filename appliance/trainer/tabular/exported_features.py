@@ -25,14 +25,18 @@ class _ExportMetadata(msgspec.Struct):
 
 
 def read_features(model: str | Path, table: Any, config: str | Path | None = None) -> Array:
-    """Return a table's rows as the inputs of an exported model, float32 [rows, features]. Raises OperatorError.
+    """Return a table's rows as the inputs of an exported tabular model, float32 [rows, features].
 
     The rows outside the study's cohort are included, with a ``UserWarning``. Invalid values cause one too.
+    See docs/guides/boosted-trees.md#use-the-model.
 
     Args:
-        model: the file from ``model export --format lightgbm``, ``onnx`` or ``torch``. Only its ``FILE.json`` is read.
-        table: the path of a table, or a pandas DataFrame.
-        config: a ``node.toml``, whose mapping of column names and values then applies.
+        model: The file from ``model export --format lightgbm``, ``onnx`` or ``torch``. Only its ``FILE.json`` is read.
+        table: The path of a table, or a pandas DataFrame.
+        config: A ``node.toml``, whose mapping of column names and values then applies.
+
+    Raises:
+        OperatorError: The export, the table or the configuration is unusable.
     """
     path = Path(f"{model}.json")
     try:

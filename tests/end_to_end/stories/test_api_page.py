@@ -1,5 +1,6 @@
 """Every example in docs/reference/operator-api.md works on a real node, and the page documents every route."""
 
+import inspect
 import json
 import os
 import re
@@ -15,6 +16,7 @@ from appliance.node.api.admin_routes import admin_routes
 from appliance.node.api.node_interface import BackendSlot
 from appliance.node.api.read_routes import read_routes
 from appliance.protocol.settings import Rounds
+from p2pfl_node import Node
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import NodeProcess, cli, plan
 from tests.end_to_end.process.test_cluster import LINEAGE_KEYS, STATUS_KEYS
@@ -63,8 +65,7 @@ def test_api_page_shell_examples_run(make_cluster: MakeCluster, tmp_path: Path) 
 @pytest.mark.release
 def test_api_page_python_example_runs(shared_cluster) -> None:
     node = shared_cluster["node0"]
-    page = (Path(__file__).parents[3] / "docs/reference/python-api.md").read_text(encoding="utf-8")
-    [program] = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    [program] = re.findall(r"^```python\n(.*?)^```", inspect.getdoc(Node), re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=150, check=False
