@@ -187,7 +187,7 @@ def test_analysts_exports_and_predictions_agree_and_use_the_global_model(project
 def test_analyst_works_in_the_manuals_notebook_environment(project):
     manual = (ROOT / "docs/operations/rhel.md").read_text()
     # The guests have no package index, so the line with pip is left out.
-    (set_up,) = re.findall(r"python3.11 -m venv ~/notebook\n.*", manual)
+    (set_up,) = re.findall(r"(?s)python3.11 -m venv ~/notebook\n.*?p2pfl-node\.pth", manual)
     project.run(set_up)
     project.home.write("cells.py", NOTEBOOK, "analyst")
     assert "global model only" in project.run("timeout 400 notebook/bin/python cells.py")
