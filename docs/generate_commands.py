@@ -24,11 +24,11 @@ SHARED_INTRODUCTION = """\
 ## Shared options
 
 Every command takes `--config`, except {exceptions}.
-The other options in this table apply to each command that lists them as shared."""
+The other options in this list apply to each command that lists them as shared."""
 CONFIG_FLAG = "--config"
 COMBINED_GROUP = "experiment"
 """This group's subcommands have no arguments and few options, so one section describes them all."""
-MIN_SHARING_COMMANDS = 4
+MIN_SHARING_COMMANDS = 2
 """An option is described only once if this many commands have the same help for it."""
 
 Row = tuple[str, str]
@@ -42,7 +42,7 @@ def render() -> str:
     shared = _find_shared_options(contexts)
 
     shared_introduction = SHARED_INTRODUCTION.format(exceptions=_list_commands_without_config(contexts))
-    blocks = [INTRODUCTION.rstrip(), _index(root), shared_introduction, _option_table(shared)]
+    blocks = [INTRODUCTION.rstrip(), _index(root), shared_introduction, _option_list(shared)]
     for context in contexts:
         if _name(context) == COMBINED_GROUP:
             blocks += _combined_section(context, shared)
@@ -91,9 +91,16 @@ def _descendants(context: click.Context) -> Iterator[click.Context]:
 
 
 def _find_shared_options(contexts: list[click.Context]) -> list[Row]:
-    """Return the options that many commands have, the most frequent first."""
-    counts = Counter(row for context in contexts for row in _option_rows(context))
-    return [row for row, count in counts.most_common() if count >= MIN_SHARING_COMMANDS]
+    """Return the options that several commands have, the most frequent first. A flag has one shared meaning."""
+    counts = Counter(row for context in contexts if not _is_combined(context) for row in _option_rows(context))
+    by_flag: dict[str, Row] = {}
+    for row, count in counts.most_common():
+        _, text = row
+        is_required = text.endswith("[required]")  # it stays with its command, where a reader can't miss it
+        if count >= MIN_SHARING_COMMANDS and not is_required:
+            (flag,) = _flags([row])
+            by_flag.setdefault(flag, row)
+    return list(by_flag.values())
 
 
 def _list_commands_without_config(contexts: list[click.Context]) -> str:
@@ -134,16 +141,15 @@ def _combined_section(group: click.Context, shared: list[Row]) -> Iterator[str]:
     yield from _section(group, shared)
 
     children = list(_descendants(group))
-    common_rows = [row for row in shared if all(row in _option_rows(child) for child in children)]
+    common_rows = [row for row in _option_rows(children[0]) if all(row in _option_rows(child) for child in children)]
     lines = []
     for child in children:
         description = " ".join(_description(_command(child)))
         lines.append(f"- `{_name(child)}`: {description}")
-        for usage, text in _option_rows(child):
-            if (usage, text) not in common_rows:
-                lines.append(f"    - `{_format_usage(usage)}`: {_escape(text)}")
+        lines += [f"    {_option_item(row)}" for row in _option_rows(child) if row not in common_rows]
     yield "\n".join(lines)
-    yield from _shared_option_names(common_rows)
+    yield "Each of them takes these options:"
+    yield _option_list(common_rows)
 
 
 def _description(command: Command) -> Iterator[str]:
@@ -153,34 +159,29 @@ def _description(command: Command) -> Iterator[str]:
 
 
 def _options(context: click.Context, shared: list[Row]) -> Iterator[str]:
-    """Yield a table for each section of the help, and then the names of the command's shared options."""
+    """Yield a list for each section of the help. Its last item names the section's shared options."""
     command = _command(context)
-    shared_rows = []
     for section, rows in command.help_sections(context):
-        shared_rows += [row for row in rows if row in shared]
-        own_rows = [row for row in rows if row not in shared]
-        if command.sections and (own_rows or section.text):
+        items = [_option_item(row) for row in rows if row not in shared]
+        shared_flags = _flags([row for row in rows if row in shared])
+        if names := [f"`{flag}`" for flag in shared_flags if flag != CONFIG_FLAG]:
+            items.append(f"- [Shared](#shared-options): {', '.join(names)}")
+
+        if command.sections and (items or section.text):
             yield f"**{_escape(section.title)}**"  # not a heading, whose anchor could collide with a command's
         if section.text:
             yield _escape(section.text)
-        if own_rows:
-            yield _option_table(own_rows)
-
-    yield from _shared_option_names(shared_rows)
+        if items:
+            yield "\n".join(items)
 
 
-def _shared_option_names(rows: list[Row]) -> Iterator[str]:
-    flags = [flag for flag in _flags(rows) if flag != CONFIG_FLAG]
-    if flags:
-        names = ", ".join(f"`{flag}`" for flag in flags)
-        yield f"[Shared options](#shared-options): {names}"
+def _option_list(rows: list[Row]) -> str:
+    return "\n".join(map(_option_item, rows))
 
 
-def _option_table(rows: list[Row]) -> str:
-    lines = ["| Option | Meaning |", "|---|---|"]
-    for usage, text in rows:
-        lines.append(f"| `{_format_usage(usage)}` | {_escape(text)} |")
-    return "\n".join(lines)
+def _option_item(row: Row) -> str:
+    usage, text = row
+    return f"- `{_format_usage(usage)}`: {_escape(text)}"
 
 
 def _format_usage(usage: str) -> str:
