@@ -113,6 +113,7 @@ def _simulate(study: Study, files: list[Path], seed: int) -> bytes:
     """Run ``simulate`` in this process with seeded noise, and return the model, which the command does not write."""
     Path("study.toml").write_text(render_study(study))
     noise = np.random.default_rng(seed)
+    slots = np.random.default_rng([seed, 1])
     models = []
     run = Simulation.run
 
@@ -126,6 +127,7 @@ def _simulate(study: Study, files: list[Path], seed: int) -> bytes:
         mock.patch("os.sched_getaffinity", return_value={0}),
         mock.patch("secrets.token_bytes", lambda size=32: noise.bytes(size)),
         mock.patch.object(SecureRandom, "_uniform", lambda _, count: 1 - noise.random(count)),
+        mock.patch.object(SecureRandom, "integers", lambda _, count, bound: slots.integers(bound, size=count)),
         mock.patch.object(Simulation, "run", run_and_keep_model),
         mock.patch.object(Simulation, "gains", return_value=[]),  # local models take longer than the study
     ):
