@@ -43,7 +43,7 @@ from appliance.protocol.settings import (
 DEFAULT_PATH = Path("/etc/p2pfl-node/node.toml")
 INSTALLED_CODE_DIR = Path("/etc/p2pfl-node/tasks")
 """The default of ``studies.code`` on an installed node."""
-_INSTALLED_STATE_DIR = Path("/var/lib/p2pfl-node")
+INSTALLED_STATE_DIR = Path("/var/lib/p2pfl-node")
 
 MAX_PORT = 65535
 MEMBER_PKI = Path("pki/member")
@@ -70,7 +70,7 @@ class Config(Section, frozen=True):
     node: NodeName
     cluster: Cluster
     identity: Identity
-    state: Path = _INSTALLED_STATE_DIR
+    state: Path = INSTALLED_STATE_DIR
     consensus: Consensus = Consensus()
     studies: StudiesSettings = StudiesSettings()
     data: dict[DataName, Data] = msgspec.field(default_factory=dict)
@@ -162,7 +162,7 @@ def find_code_directory(config: Config) -> Path | None:
     The default applies only once it has files. Without ``studies.code``, commands use the working directory, and that
     must not change for a site that has never used the default.
     """
-    if config.studies.code is not None or config.state != _INSTALLED_STATE_DIR:
+    if config.studies.code is not None or config.state != INSTALLED_STATE_DIR:
         return config.studies.code
 
     try:

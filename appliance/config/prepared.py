@@ -2,15 +2,14 @@
 
 from pathlib import Path
 
-from appliance.config.config import Config
+from appliance.config.config import INSTALLED_STATE_DIR, Config
 
 INSTALLED_PREPARED_DIR = Path("/var/lib/p2pfl-prepared")
 """Root owns it, and everybody can read it, so neither the node nor the trainer can change the code in it."""
-_INSTALLED_STATE_DIR = Path("/var/lib/p2pfl-node")
 
 
 def prepared_directory(config: Config) -> Path:
     """Return the directory that holds ``environments`` and ``weights``. It may not exist."""
-    if config.state == _INSTALLED_STATE_DIR:
+    if config.state == INSTALLED_STATE_DIR:
         return INSTALLED_PREPARED_DIR
     return config.state / "prepared"
