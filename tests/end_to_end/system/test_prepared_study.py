@@ -74,6 +74,29 @@ for epoch in federate(model, evaluate, train_samples=len(ids), val_samples=len(v
         model(input_ids=ids[batch], labels=labels[batch]).loss.backward()
         optimizer.step()
 """
+PRIVATE_SCRIPT = """
+import os
+from pathlib import Path
+
+import torch
+from peft import LoraConfig, get_peft_model
+from torch.utils.data import TensorDataset
+
+from model import base, read
+from p2pfl_node import federate, train_private
+
+model = get_peft_model(base, LoraConfig(r=4, task_type="SEQ_CLS", target_modules=["c_attn"], fan_in_fan_out=True))
+train_set = TensorDataset(*read(Path(os.environ["P2PFL_DATA"], "train.json")))
+optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=3e-3)
+
+
+def loss_fn(output, labels):
+    return torch.nn.functional.cross_entropy(output.logits, labels)
+
+
+for epoch in federate(model, train_samples=len(train_set), keep=[optimizer], epochs=2):
+    train_private(model, optimizer, train_set, loss_fn, batch_size=64)
+"""
 SANDBOX = """
 import getpass, json, socket
 from pathlib import Path
@@ -108,6 +131,12 @@ assert all(tensor.any() for name, tensor in model.named_parameters() if "lora_B"
 ids, labels = read("../new.json")
 print("accuracy:", (model(input_ids=ids).logits.argmax(1) == labels).float().mean().item())
 """
+PRINT_GUARANTEE = """
+from p2pfl_node import Node
+
+latest = max(Node().models("private"), key=lambda model: model["version"])
+print(latest["guarantee"], latest["model_epsilon"])
+"""
 SNAPSHOT = f"find {PREPARED}/environments {PREPARED}/weights /etc/p2pfl-node -printf '%p %i %C@\\n' | sort | sha256sum"
 
 
@@ -134,8 +163,8 @@ class Project:
     def as_analyst(self, script):
         return self.home.run(script, "analyst")
 
-    def propose(self, name, rounds):
-        options = f"--data letters --weights src/base --rounds {rounds} --all-sites --yes"
+    def propose(self, name, rounds, further_options=""):
+        options = f"--data letters --weights src/base --rounds {rounds} --all-sites --yes {further_options}"
         self.as_analyst(f"""
 notebook/bin/python -m p2pfl_node study new {name} src/train.py {options}
 sed -i -e '/^description = /d' -e '/^name = "{name}"/a description = "{TEMPLATE}"' {name}.toml
@@ -318,6 +347,19 @@ def test_further_study_with_another_version_takes_at_most_three_commands(project
     assert project.at_each(f"find {PREPARED}/environments -name probe.py | wc -l") == ["2"] * 3
     assert project.at_each(f"find {PREPARED}/weights -name model.safetensors | wc -l") == ["1"] * 3
     report(f"a further study took the administrator {project.admin_commands} commands for all sites")
+
+
+def test_private_script_trains_on_the_prepared_sites_within_its_epsilon(project):
+    project.home.write("src/train.py", PRIVATE_SCRIPT, "analyst")
+    project.propose("private", rounds=2, further_options="--epsilon 8 --batch-size 64")
+
+    project.prepare(p2pfl_node_approve="true", **project.options("private"), **SOURCES)
+    project.as_analyst("timeout 600 p2pfl-node study wait private")
+
+    project.home.write("guarantee.py", PRINT_GUARANTEE, "analyst")
+    kind, epsilon = project.as_analyst("notebook/bin/python guarantee.py").split()
+    assert kind == "private"
+    assert 4 < float(epsilon) <= 8
 
 
 def test_pth_file_of_a_wheel_has_run_only_in_the_sandbox(project):
