@@ -1,4 +1,4 @@
-"""The documentation has no dead links."""
+"""The documentation has no dead links, and no code that is cut off."""
 
 import os
 import re
@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.code_blocks import MAX_COLUMNS, MAX_FIRST_LINE_COLUMNS
 
 ROOT = Path(__file__).parents[2]
 IGNORED_DIRS = {"build", "dist", "results"}
@@ -20,6 +22,8 @@ def _files() -> Iterator[Path]:
 
 FILES = sorted(_files())
 PAGES = [file for file in FILES if file.suffix == ".md"]
+TASK_DIRS = {ROOT / "docs" / name for name in ("tutorials", "guides", "operations")}
+TASK_PAGES = [page for page in PAGES if page.parent in TASK_DIRS or page == ROOT / "README.md"]
 CODE = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\bhref="|\bsrc=")([^)\s"]+)', re.MULTILINE)
 MENTION = re.compile(r"(?<!/blob/[0-9a-f]{40}/)\bdocs/[\w/-]+\.(?:md|svg|png)\b")
@@ -71,3 +75,14 @@ def test_pages_mentioned_in_other_files_exist() -> None:
         if not (ROOT / page).exists()
     }
     assert dead == set()
+
+
+@pytest.mark.parametrize("page", TASK_PAGES, ids=_relative_name)
+def test_code_blocks_fit_the_page(page: Path) -> None:
+    too_wide = []
+    for block in CODE.finditer(page.read_text(encoding="utf-8")):
+        first, *others = block[0].splitlines()[1:]
+        if len(first) > MAX_FIRST_LINE_COLUMNS:
+            too_wide.append(first)
+        too_wide += [line for line in others if len(line) > MAX_COLUMNS]
+    assert too_wide == []
