@@ -1,6 +1,6 @@
 """Renders the product's problems with example values into reference/problems.md: ``python docs/generate_problems.py``.
 
-The values, and the explanations, are in problems.toml.
+The values, and the explanation of each kind, are in problems.toml.
 """
 
 import tomllib
@@ -52,7 +52,7 @@ def render(page: str) -> str:
         for kind, examples in _examples_by_kind(topic).items():
             messages = dict.fromkeys(example.what.removeprefix(CONNECTION_PREFIX) for example in examples)
             quotation = "\n>\n".join(f"> {message}" for message in messages)
-            paragraphs += [f"### `{kind}`", quotation, SOURCE["explanations"].get(kind)]
+            paragraphs += [f"### `{kind}`", quotation, _explain(kind, examples)]
     paragraphs.append(page[page.index(END) :])
     return "\n\n".join(filter(None, paragraphs))
 
@@ -79,6 +79,18 @@ def _collect_facts(topic: ModuleType, name: str, problem: Problem, example: dict
     elif topic is connections:
         facts["reason"] = problem.line.format(**facts)
     return facts
+
+
+def _explain(kind: str, examples: list[ProblemView]) -> str:
+    """Return a kind's explanation, or else its remedy. Raises ValueError if it has several remedies instead."""
+    explanations: dict[str, str] = SOURCE["explanations"]
+    if kind in explanations:
+        return explanations[kind]
+
+    remedies = {example.todo for example in examples}
+    if len(remedies) > 1:
+        raise ValueError(f"{kind} has several remedies, so it needs an explanation in problems.toml")
+    return remedies.pop()
 
 
 if __name__ == "__main__":
