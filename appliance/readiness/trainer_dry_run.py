@@ -135,7 +135,10 @@ def _find_skip_reason(study: Study) -> str:
     if not task_type(study.task).runs_program:
         return ""
     if study.is_private_script:
-        return "a private script has no dry run, whose outcome would depend on the rows; try it with p2pfl-node check"
+        return (
+            "a private script has no dry run, whose outcome would depend on the rows; "
+            f"unless you have done so, try it with p2pfl-node study prepare {study.name}"
+        )
     if study.privacy.epsilon is not None:
         return "its program accounts for its own privacy loss, so it has no dry run"
     if importlib.util.find_spec("aiohttp") is None:
