@@ -10,10 +10,10 @@ import argparse
 import json
 import sys
 import tempfile
-from dataclasses import asdict
 from pathlib import Path
 
 import joblib
+import msgspec
 import numpy as np
 
 from appliance.local.demo.fraud.scenario import TASK
@@ -59,7 +59,7 @@ def run_study(data: Path, seed: int) -> dict[str, object]:
         "sizes": sizes,
         "updates": count * (len(curve) - 1),
         watch: [round(getattr(metrics, watch) or 0, 3) for metrics in curve],
-        **asdict(simulation.events),
+        **msgspec.to_builtins(simulation.events),
         "column_warnings": checks.column_warnings(study, simulation.initial_model),
         "label_warnings": checks.label_warnings(),
     }

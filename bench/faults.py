@@ -14,10 +14,11 @@ import json
 import sys
 import tempfile
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import joblib
+import msgspec
 import numpy as np
 
 from appliance.aggregation.counts import Counts
@@ -128,7 +129,7 @@ def run_study(data: Path, dataset: str, fault: Fault, privacy: Privacy, seed: in
         tester = Simulation(study, [test_set.write(directory / "test")], directory / "tester", site_data.TASKS)
         score = getattr(tester.evaluate(simulation.best_model), watch)
     warned = sorted({*checks.column_warnings(study, simulation.initial_model), *checks.label_warnings()})
-    return {"score": score, **asdict(simulation.events), "warned": warned}
+    return {"score": score, **msgspec.to_builtins(simulation.events), "warned": warned}
 
 
 def main() -> None:
