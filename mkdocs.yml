@@ -3,6 +3,7 @@ site_name: p2pfl-node
 use_directory_urls: false
 exclude_docs: |
   *.py
+  __pycache__/
   problems.toml
 
 theme:
