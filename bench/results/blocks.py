@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
+from appliance.local.experiment.learning_rate import LEARNING_RATES
 from bench.peers import flower, flower_legacy, servers
 from bench.public_tables import FURTHER, MAIN
 from bench.round_cost import SIZES_MB
@@ -88,6 +89,8 @@ SCRIPT_RUNS = {
     "short personalized": "personalized",
 }
 UNTIMED = (
+    "table1",
+    "learning_rate",
     "network_further",
     "network_sites",
     "label_skew",
@@ -244,12 +247,23 @@ BLOCKS: Mapping[str, str] = {
         ),
     ),
     "table1": """
-| Accuracy, % | p2pfl-node | Paper |
-|---|---|---|
-| initial model | {table1[start]:.2f} | 91.03 |
-| participants, mean | {table1[participants]:.2f} | 94.57 |
-| **aggregated model** | **{table1[aggregated]:.2f}** | **96.04** |
+| | Accuracy, % | Paper | Median loss | Paper |
+|---|---|---|---|---|
+| initial model | {table1[start]:.2f} | 91.03 | {table1[start loss].median:.3f} | 2.4663 |
+| participants, mean | {table1[participants]:.2f} | 94.57 | {table1[participants loss].median:.3f} | |
+| **aggregated model** | **{table1[aggregated]:.2f}** | **96.04** | {table1[aggregated loss].median:.3f} | 0.72 |
 """,
+    "learning_rate": _table(
+        ("Learning rate", "Loss", "Accuracy, %"),
+        (
+            (
+                f"{rate:.5f}".rstrip("0"),
+                f"{{learning_rate[{rate:g} loss]:.3f}}",
+                f"{{learning_rate[{rate:g} accuracy]:.1f}}",
+            )
+            for rate in LEARNING_RATES
+        ),
+    ),
     "failover": """
 | Seconds after the kill | Median | Worst | Paper |
 |---|---|---|---|

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from appliance.local.experiment.learning_rate import LEARNING_RATES
 from bench.round_cost import SIZES_MB
 
 Results = dict[str, list[float]]
@@ -26,13 +27,28 @@ class Benchmark:
 
 
 def _table_one(output: Any) -> Results:
-    """Extract the accuracies in percent for each seed, averaging over the participants."""
-    accuracies: dict[int, dict[str, float]] = {}
+    """Extract the accuracies in percent and the losses for each seed, averaging over the participants."""
+    groups: dict[tuple[int, str], list[Any]] = {}
     for row in output["measured"]:
-        accuracies.setdefault(row["seed"], {})[row["model"]] = 100 * row["accuracy"]
-    starts, aggregated = ([seed.pop(model) for seed in accuracies.values()] for model in ("start", "aggregated"))
-    participants = [statistics.fmean(seed.values()) for seed in accuracies.values()]
-    return {"start": starts, "participants": participants, "aggregated": aggregated}
+        model = row["model"] if row["model"] in ("start", "aggregated") else "participants"
+        groups.setdefault((row["seed"], model), []).append(row)
+
+    results: Results = {}
+    for (_, model), rows in groups.items():
+        results.setdefault(model, []).append(statistics.fmean(100 * row["accuracy"] for row in rows))
+        results.setdefault(f"{model} loss", []).append(statistics.fmean(row["loss"] for row in rows))
+    return results
+
+
+def _learning_rate(output: Any) -> Results:
+    """Extract the last global model's loss and accuracy in percent for each rate; no value if training diverged."""
+    last_round = output["settings"]["rounds"]
+    results: Results = {}
+    for rate in LEARNING_RATES:
+        rows = [row for row in output["measured"] if (row["learning_rate"], row["round"]) == (rate, last_round)]
+        results[f"{rate:g} loss"] = [row["loss"] for row in rows]
+        results[f"{rate:g} accuracy"] = [100 * row["accuracy"] for row in rows]
+    return results
 
 
 def _failover(output: Any) -> Results:
@@ -194,6 +210,9 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "flamby": Benchmark("python -m bench.scripts.flamby DATA", _mean_and_deviation, opt_in=True),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
+    "learning_rate": Benchmark(
+        "p2pfl-node experiment learning-rate --data mnist:DATA --rounds 1 --out OUT", _learning_rate
+    ),
     "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
     "trial_failover": Benchmark("python -m bench.trial_failover", _by_case),
     "history": Benchmark("python -m bench.virtual history", _by_case_and_release),

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from appliance.local.experiment import failover, report, table_one
+from appliance.local.experiment import failover, learning_rate, report, table_one
 from appliance.local.experiment.result import Result
 from bench import scaling
 from bench.peers.measure import Recovery
@@ -20,7 +20,7 @@ from bench.results.parts import BENCHMARKS
 from bench.results.store import Measurement, Values
 from bench.wan import cases, measure
 from tests.unit.bench.test_figures import run
-from tests.unit.local.experiment.test_sweeps import KILLS
+from tests.unit.local.experiment.test_sweeps import KILLS, _trial
 from tests.unit.local.experiment.test_table_one import GOOD
 
 
@@ -81,6 +81,15 @@ def test_table1_extraction_has_one_value_per_seed() -> None:
     values = BENCHMARKS["table1"].extract(_as_json(table_one.build_result(GOOD, table_one.MNIST, is_mnist=True)))
     assert values["aggregated"] == pytest.approx([96.4, 96.2])
     assert values["participants"] == pytest.approx([94.4, 94.4])
+    assert values["participants loss"] == pytest.approx([0.2, 0.2])
+    assert values["aggregated loss"] == pytest.approx([0.036, 0.038])
+
+
+def test_learning_rate_extraction_has_the_last_model_and_no_value_after_divergence() -> None:
+    trials = [_trial(1e-3, 0.9, 0.95), _trial(1e-1, 0.2, diverged=True)]
+    values = BENCHMARKS["learning_rate"].extract(_as_json(learning_rate.build_result(trials, 2, 1, is_mnist=True)))
+    assert (values["0.001 accuracy"], values["0.001 loss"]) == (pytest.approx([95]), pytest.approx([0.05]))
+    assert values["0.1 accuracy"] == []
 
 
 def test_failover_extraction_has_median_and_worst_case() -> None:
