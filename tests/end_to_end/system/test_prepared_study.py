@@ -199,7 +199,7 @@ p2pfl-node study propose {name}.toml
 
 def _add_analyst(project):
     manual = (ROOT / "docs/operations/rhel.md").read_text()
-    (create_notebook,) = re.findall(r"python3.11 -m venv ~/notebook\n.*", manual)
+    (create_notebook,) = re.findall(r"(?s)python3.11 -m venv ~/notebook\n.*?p2pfl-node\.pth", manual)
     project.home.run("useradd --create-home --groups p2pfl-node analyst")
     project.as_analyst(f"""
 {create_notebook}
