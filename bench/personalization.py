@@ -45,8 +45,7 @@ from appliance.protocol.settings import Aggregation, Data, Delivery, Rounds, Tas
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.trainer.personalization.ensemble import PersonalizedModel, load_personalized
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
-from appliance.trainer.personalization.store import LocalModelStore
+from appliance.trainer.personalization.store import EnsembleWeights, LocalModelStore
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.predict import predict
 

@@ -14,8 +14,8 @@ from appliance.common.ids import Digest, StudyName
 from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import parse_options
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
-from appliance.trainer.personalization.store import LocalModelStore, ModelKind
+from appliance.trainer.personalization.ensemble_weights import combine_logits
+from appliance.trainer.personalization.store import EnsembleWeights, LocalModelStore, ModelKind
 from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.task import Task
 
@@ -112,4 +112,4 @@ class EnsembleModule(nn.Module):
         """Return log-probabilities [samples, classes] for a batch of network inputs."""
         local_logits = self.own(inputs)
         global_logits = self.common(inputs)
-        return self._part.combine(local_logits, global_logits)
+        return combine_logits(self._part, local_logits, global_logits)

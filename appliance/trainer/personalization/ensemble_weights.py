@@ -1,9 +1,9 @@
 """Fits and applies the weights of the ensemble of the local and the global model."""
 
 import torch
-from msgspec import Struct
 from torch import Tensor
 
+from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.personalization.study_loss import StudyLoss
 
 _GRID_SIZE = 21
@@ -17,28 +17,17 @@ _OFFSET_ITERATIONS = 50
 _MIN_OFFSET_STEP = 1e-3
 
 
-class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
-    """The parameters that combine the logits of both models into one prediction.
+def combine_logits(weights: EnsembleWeights, local_logits: Tensor, global_logits: Tensor) -> Tensor:
+    """Return the ensemble's log-probabilities [samples, classes], given the logits of both models.
 
-    Attributes:
-        share: the ensemble weight of the local model's probabilities, in [0, 1].
-        offset: a per-class bias for the global model's logits, which corrects for label shift.
+    Averages probabilities, not log-probabilities. Otherwise a model that has never seen a class, and assigns it
+    almost zero probability, would override the other model.
     """
-
-    share: float
-    offset: list[float]
-
-    def combine(self, local_logits: Tensor, global_logits: Tensor) -> Tensor:
-        """Return the ensemble's log-probabilities [samples, classes], given the logits of both models.
-
-        Averages probabilities, not log-probabilities. Otherwise a model that has never seen a class, and assigns it
-        almost zero probability, would override the other model.
-        """
-        log_weights = torch.tensor([self.share, 1.0 - self.share], device=local_logits.device).log()
-        shifted_logits = global_logits + torch.tensor(self.offset, device=global_logits.device)
-        local_term = log_weights[0] + local_logits.log_softmax(dim=1)
-        global_term = log_weights[1] + shifted_logits.log_softmax(dim=1)
-        return torch.logaddexp(local_term, global_term)
+    log_weights = torch.tensor([weights.share, 1.0 - weights.share], device=local_logits.device).log()
+    shifted_logits = global_logits + torch.tensor(weights.offset, device=global_logits.device)
+    local_term = log_weights[0] + local_logits.log_softmax(dim=1)
+    global_term = log_weights[1] + shifted_logits.log_softmax(dim=1)
+    return torch.logaddexp(local_term, global_term)
 
 
 def fit_weights(
@@ -48,7 +37,7 @@ def fit_weights(
 
     def objective(weights: EnsembleWeights) -> float:
         penalty = _PRIOR_STRENGTH * loss.scale * (weights.share - _PRIOR_WEIGHT) ** 2
-        combined = weights.combine(local_logits, global_logits)
+        combined = combine_logits(weights, local_logits, global_logits)
         return len(targets) * loss(combined, targets) + penalty
 
     shares = (round(step / (_GRID_SIZE - 1), 2) for step in range(_GRID_SIZE))

@@ -16,11 +16,12 @@ from appliance.trainer.datasets.sample_datasets import Batch, split_indices
 from appliance.trainer.personalization.acceptance import compute_metrics, rejection_reason
 from appliance.trainer.personalization.cross_fitting import fold_masks, predict_logits
 from appliance.trainer.personalization.ensemble_weights import (
-    EnsembleWeights,
+    combine_logits,
     fit_offset,
     fit_weights,
     is_worse_than_prior,
 )
+from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.forward_pass import run_network
@@ -103,12 +104,14 @@ def compare_classifiers(
     cross_fitted = torch.empty_like(global_logits)
     for is_in_fold in fold_masks(targets):
         fold_weights = fit(~is_in_fold)
-        cross_fitted[is_in_fold] = fold_weights.combine(out_of_fold_logits[is_in_fold], global_logits[is_in_fold])
+        cross_fitted[is_in_fold] = combine_logits(
+            fold_weights, out_of_fold_logits[is_in_fold], global_logits[is_in_fold]
+        )
     all_samples = torch.ones_like(targets, dtype=torch.bool)
     weights = fit(all_samples)
 
     if loss.accepts_log_probabilities():
-        ensemble_logits = weights.combine(local_logits, global_logits)
+        ensemble_logits = combine_logits(weights, local_logits, global_logits)
         reason = rejection_reason(trainer, loss, cross_fitted, global_logits, targets, watched=watched)
         if not reason:
             # The predictor itself differs a little from the cross-fitted predictors.

@@ -33,12 +33,23 @@ from appliance.system.files import (
     write_atomically,
 )
 from appliance.system.own_files import remove_own_files
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 
 LOCAL_MODELS_DIR = "own"
 """Relative to the trainer's state directory."""
 ModelKind = Literal["network", "trees"]
 _T = TypeVar("_T")
+
+
+class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
+    """The parameters that combine the logits of both models into one prediction.
+
+    Attributes:
+        share: the ensemble weight of the local model's probabilities, in [0, 1].
+        offset: a per-class bias for the global model's logits, which corrects for label shift.
+    """
+
+    share: float
+    offset: list[float]
 
 
 class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -15,7 +15,7 @@ from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.sample_datasets import Samples, Stored
 from appliance.trainer.export.program import export_program
 from appliance.trainer.personalization.ensemble import PersonalizedModel
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
+from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Task

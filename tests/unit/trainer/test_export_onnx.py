@@ -14,7 +14,7 @@ from appliance.trainer.export import onnx_model as module
 from appliance.trainer.export.onnx_model import _open_session, export_onnx, require_onnx
 from appliance.trainer.export.program import load_predictor
 from appliance.trainer.personalization.ensemble import PersonalizedModel
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
+from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.training.shared_tensors import Network

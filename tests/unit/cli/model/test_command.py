@@ -31,8 +31,7 @@ from appliance.sdk.views.summary import ResultSummary
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
-from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
+from appliance.trainer.personalization.store import EnsembleWeights, LocalModelRecord, LocalModelStore
 from appliance.trainer.tabular import task as tabular
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.shared_tensors import Network

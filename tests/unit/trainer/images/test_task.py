@@ -30,7 +30,7 @@ from appliance.trainer.images.copies import image_id
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from appliance.trainer.personalization.ensemble import PersonalizedModel
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
+from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.vision import declare_operators
 from tests.unit.trainer.images.samples import save, write_classes

@@ -19,10 +19,9 @@ from appliance.protocol.model_metadata import Gain
 from appliance.protocol.settings import Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.trainer.personalization.ensemble import load_personalized
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.local_training import LARGE_MODEL_BYTES, LocalTraining
-from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
+from appliance.trainer.personalization.store import EnsembleWeights, LocalModelRecord, LocalModelStore
 from appliance.trainer.personalization.study_loss import Interrupted
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
