@@ -7,7 +7,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from appliance.trainer.personalization.ensemble_weights import EnsembleWeights, fit_offset, fit_weights
+from appliance.trainer.personalization.ensemble_weights import combine_logits, fit_offset, fit_weights
+from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.personalization.study_loss import StudyLoss
 
 
@@ -31,10 +32,10 @@ def test_ensemble_predicts_weighted_mean_of_probabilities() -> None:
     local_logits, global_logits = torch.tensor([[2.0, -1.0], [0.0, 0.0]]), torch.tensor([[-3.0, 1.0], [1.0, 5.0]])
     weights = EnsembleWeights(0.25, [0.5, -0.5])
     expected = 0.25 * local_logits.softmax(1) + 0.75 * (global_logits + torch.tensor([0.5, -0.5])).softmax(1)
-    assert torch.allclose(weights.combine(local_logits, global_logits).exp(), expected)
+    assert torch.allclose(combine_logits(weights, local_logits, global_logits).exp(), expected)
     for share, only in ((0.0, global_logits), (1.0, local_logits)):
         assert torch.allclose(
-            EnsembleWeights(share, [0.0, 0.0]).combine(local_logits, global_logits).exp(), only.softmax(1)
+            combine_logits(EnsembleWeights(share, [0.0, 0.0]), local_logits, global_logits).exp(), only.softmax(1)
         )
 
 
@@ -46,7 +47,7 @@ def test_inverted_global_model_barely_increases_ensemble_loss(rows: int) -> None
         local_logits, targets = _logits_and_targets(rows, seed)
         weights = fit_weights(_plain_loss(2), local_logits, -3 * local_logits, targets, torch.zeros(2))
         new, truth = _logits_and_targets(5000, 100 + seed)
-        costs.append(_loss(weights.combine(new, -3 * new), truth) - _loss(new, truth))
+        costs.append(_loss(combine_logits(weights, new, -3 * new), truth) - _loss(new, truth))
     assert sum(costs) / len(costs) < 0.02
 
 
