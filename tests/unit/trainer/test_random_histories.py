@@ -99,7 +99,7 @@ def describes_few_persons(site, rows):
     for label in (0, 1):
         of_class = [patients[id_] for id_, own in zip(ids, labels, strict=True) if own == label]
         if len(set(of_class)) < min(len(of_class), 10):
-            return True
+            return not site.session.data.report.has_small_class  # the node then withholds the figures by class
     return False
 
 
