@@ -177,10 +177,16 @@ def _require_consent(target: _Target, approvals: Approvals, digest: str) -> None
             raise OperatorError(f"the study {name} has another digest than {digest}; review it again: {review}")
         return
 
-    if not approvals.covers_study(study) and not _confirm(study):
+    if approvals.covers_study(study) or _confirm(study):
+        return
+    if target.details is None:
         raise OperatorError(
-            f"this site has not approved the study {name}; approve it, or add --digest, after its review: {review}"
+            f"this command runs the code and the packages of {name}; once you have reviewed them, confirm on a "
+            f"terminal, or add --digest {short_digest(study.digest)}"
         )
+    raise OperatorError(
+        f"this site has not approved the study {name}; approve it, or add --digest, after its review: {review}"
+    )
 
 
 def _confirm(study: Study) -> bool:
