@@ -155,10 +155,15 @@ def with_base_model(draft: Draft, paths: Sequence[Path], code_dir: Path | None) 
 
 
 def find_omitted(entries: Sequence[str], pinned: Collection[str]) -> list[str]:
-    """Return those of a bundle's omitted entries that the study does not pin either."""
+    """Return those of a bundle's omitted entries that the study does not pin either.
+
+    The records that ``hf download`` leaves in a pinned directory are not returned, because no code needs them.
+    """
     omitted = []
     for entry in entries:
         name = entry.removesuffix(" (a link)")
+        if name.endswith("/.cache/"):
+            name = name.removesuffix(".cache/")
         has_pinned_file = name.endswith("/") and any(file.startswith(name) for file in pinned)
         if name not in pinned and not has_pinned_file:
             omitted.append(entry)

@@ -122,6 +122,14 @@ def test_names_are_relative_to_the_code_or_the_working_directory_and_code_stays_
     assert "omitted model/.lock;" in output
 
 
+def test_download_records_are_named_as_omitted_only_outside_a_pinned_directory():
+    write({"src/model/.cache/huggingface/CACHEDIR.TAG": "", "src/other/.cache/data": "", "src/other/util.py": ""})
+    output = new(*BUNDLE, "--weights", "src/model")
+
+    assert "other/.cache/" in output
+    assert "model/.cache/" not in output
+
+
 def test_from_keeps_the_pins_unless_weights_replaces_them():
     assert "--weights" in new(*BUNDLE).partition("omitted")[2]
     new("--from", "s.toml", "--weights", "src/model")
