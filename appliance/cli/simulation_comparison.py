@@ -80,7 +80,7 @@ def _format_value(metric: MetricSpec, metrics: Metrics | None) -> str:
 def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec) -> Iterator[str]:
     tested = choose_tested_metric(list(sites.values()), watched)
     if tested is None:
-        yield "No model is called better, because a mean has no interval. Let evaluate return an accuracy, or scores."
+        yield "No model is called better: that needs an accuracy, or a classifier's scores."
         return
 
     verdicts = {name: compare_models(site, tested) for name, site in sites.items() if not site.has_few_persons}
