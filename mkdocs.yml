@@ -58,6 +58,7 @@ nav:
   - Tutorials:
       - Installation: tutorials/installation.md
       - A PyTorch script: tutorials/pytorch-script.md
+      - A language model with LoRA: tutorials/language-model.md
       - A consortium of hospitals: tutorials/first-project.md
       - Tabular data: tutorials/tabular-data.md
       - Images: tutorials/images.md

@@ -1,6 +1,6 @@
 """A script for the Hugging Face Trainer that trains alone, or in a study. digit_sites.py writes its data.
 
-The model is small and untrained, so that the example runs anywhere. Load your own with ``from_pretrained``.
+The model is small and untrained, so that the example runs anywhere. language_model.py tunes a pretrained one.
 """
 
 import os

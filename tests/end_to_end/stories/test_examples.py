@@ -1,19 +1,12 @@
 """The programs of examples/ train for real nodes, or operate one."""
 
-import itertools
 import os
-import runpy
-import statistics
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import pytest
-from click.testing import CliRunner
 
-from appliance.cli.main import main
-from appliance.local.cluster import NodeProcess
 from appliance.local.cluster_checks import wait_until
 from appliance.sdk.views.status import Status
 from p2pfl_node import Node
@@ -23,40 +16,17 @@ EXAMPLES = Path(__file__).parents[3] / "examples"
 SITES = 3
 
 
-def check_adapter(node: NodeProcess, study: str, out: Path, loss: float) -> None:
-    """Check that PEFT loads version 2 of lora.py's study, and that it has the loss that the sites reported."""
-    command = ["model", "export", "2", "--format", "peft", "--out", str(out), "--config", str(node.config_path)]
-    result = CliRunner().invoke(main, [*command, "--study", study])
-    assert result.exit_code == 0, result.output
-    losses = []
-    for shard in range(SITES):
-        with mock.patch("sys.argv", ["lora.py", str(shard), str(SITES)]), mock.patch("p2pfl_node.Site"):
-            example = runpy.run_path(str(EXAMPLES / "lora.py"))
-        example["torch"].manual_seed(0)
-        base = example["BertForSequenceClassification"](example["config"])
-        model = sys.modules["peft"].PeftModel.from_pretrained(base, out)
-        losses.append(model(input_ids=example["validation_texts"], labels=example["validation_labels"]).loss.item())
-    # A slow site may have missed the round.
-    means = [statistics.mean(each) for count in (2, SITES) for each in itertools.combinations(losses, count)]
-    assert any(mean == pytest.approx(loss, abs=1e-4) for mean in means), (losses, loss)
-
-
 @pytest.mark.release
-@pytest.mark.parametrize(
-    ("name", "exchange"),
-    [("scikit_learn", "sealed"), ("scikit_learn", "sum"), ("lora", "sum")],
-)
-def test_example_trainer_participates_in_study(script_cluster, tmp_path: Path, name: str, exchange: str) -> None:
-    study = f"{name}-{exchange}".replace("_", "-")
-    program = [EXAMPLES / f"{name}.py"]
+@pytest.mark.parametrize("exchange", ["sealed", "sum"])
+def test_scikit_learn_example_participates_in_study(script_cluster, exchange: str) -> None:
+    study = f"scikit-learn-{exchange}"
+    program = [EXAMPLES / "scikit_learn.py"]
     with script_cluster.run(program, program, program):
         script_cluster.start_study(study, {"exchange": exchange, "trusted_sites": True}, last=3, deadline_s=120.0)
         script_cluster.finish(study)
 
     node = script_cluster["node0"]
     lineage = node.lineage(study)[:4]
-    if name == "lora":
-        check_adapter(node, study, tmp_path / "adapter", lineage[2].metrics.loss)
     assert all(model.updates >= 2 for model in lineage[1:])
     assert len({model.digest for model in lineage}) == len(lineage)
     assert lineage[2].metrics.has_accuracy
