@@ -48,11 +48,13 @@ def federate(
     In a study, each round loads and evaluates the global model, yields its epochs or steps, and submits the weights.
     After the loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after
     each epoch, or after each twentieth of the steps. In a private study, the body must train with ``train_private``,
-    and the metrics stay at the site. For the exact rules, see docs/reference/training-programs.md.
+    and the metrics stay at the site. Such a study rejects ``steps``, ``local``, ``same`` and ``personal_epochs``.
+    For the exact rules, see docs/reference/training-programs.md.
 
     Args:
         model: The network to train. The global weights are loaded into it in place. All members get the initial
-            weights and buffers of the site that starts the study, except those in ``local``.
+            weights and buffers of the site that starts the study, except those in ``local``. Pass several networks in
+            one ``nn.ModuleDict``.
         evaluate: Returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``. It takes no
             arguments, and is called for each global model, in evaluation mode. Without it, the study has no metrics.
             To get a classifier's pooled AUROC, return ``logits`` and ``targets`` with a row for each sample.
