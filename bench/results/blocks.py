@@ -247,7 +247,7 @@ BLOCKS: Mapping[str, str] = {
         ),
     ),
     "table1": """
-| | Accuracy, % | Paper | Median loss | Paper |
+| | Our accuracy, % | Paper's | Our median loss | Paper's |
 |---|---|---|---|---|
 | initial model | {table1[start]:.2f} | 91.03 | {table1[start loss].median:.3f} | 2.4663 |
 | participants, mean | {table1[participants]:.2f} | 94.57 | {table1[participants loss].median:.3f} | |
@@ -341,10 +341,10 @@ BLOCKS: Mapping[str, str] = {
         (
             "Model, MB",
             "Seconds per round",
-            "CPU seconds of a node",
-            "Disk of a node, MB",
-            "Disk of a program, MB",
-            "Memory of a node, MB",
+            "Node CPU, s",
+            "Node disk, MB",
+            "Program disk, MB",
+            "Node memory, MB",
             "Elections",
             "Fewest sites in a round",
         ),
