@@ -22,6 +22,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.assessment import Obstacle, assess_readiness
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
+from appliance.sdk.views.status import PRIVATE_SCRIPT_REASON
 from appliance.site.client import SOCKET, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.study_setup.prepared_environment import outdated_warning
@@ -121,10 +122,12 @@ def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResul
         return _describe_obstacles(assessment.obstacles, study)
     if assessment.run is not None:
         return _describe_run(assessment.run, study)
-    if order.loads_data:
-        return DryRunResult(state="unknown", reason=skip_reason)
 
     warnings = tuple(f"missing here: {text}" for text in assessment.doubtful_packages)
+    if study.is_private_script:  # an idle trainer would find out no more
+        return DryRunResult(state="unknown", reason=skip_reason, warnings=warnings)
+    if order.loads_data:
+        return DryRunResult(state="unknown", reason=skip_reason)
     if warnings:  # the study may never import that file, so only a full run can tell
         return DryRunResult(state="partial", reason=_BUSY, problem="missing-software", warnings=warnings)
     return DryRunResult(state="partial", reason=_BUSY)
@@ -135,10 +138,7 @@ def _find_skip_reason(study: Study) -> str:
     if not task_type(study.task).runs_program:
         return ""
     if study.is_private_script:
-        return (
-            "a private script has no dry run, whose outcome would depend on the rows; "
-            f"unless you have done so, try it with p2pfl-node study prepare {study.name}"
-        )
+        return f"{PRIVATE_SCRIPT_REASON}; unless you have done so, try it with p2pfl-node study prepare {study.name}"
     if study.privacy.epsilon is not None:
         return "its program accounts for its own privacy loss, so it has no dry run"
     if importlib.util.find_spec("aiohttp") is None:

@@ -7,7 +7,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views.status import ReadinessView
+from appliance.sdk.views.status import PRIVATE_SCRIPT_REASON, ReadinessView
 
 TIMEOUT_S = 30.0
 """The longest wait for the trainer's dry run, which then continues in the background."""
@@ -39,7 +39,8 @@ def await_readiness(api: NodeApi, name: StudyName) -> ReadinessReport:
             text += " (after a change to node.toml, run p2pfl-node reload)"
         warnings.append(text)
     elif view.state == "unknown":
-        warnings.append(f"it is unknown whether this site can run {name}: {view.reason}")
+        if not view.reason.startswith(PRIVATE_SCRIPT_REASON):  # that is no finding about this site
+            warnings.append(f"it is unknown whether this site can run {name}: {view.reason}")
     elif view.state != "ready":
         warnings.append(f"the dry run of {name} has not finished; for its result: p2pfl-node study show {name}")
     return ReadinessReport(is_ready=view.state == "ready", warnings=[escape_unprintable(text) for text in warnings])

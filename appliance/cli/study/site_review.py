@@ -183,7 +183,9 @@ def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> 
 
     data = config.data[name]
     uses_bundled_data = study.task.is_built_in and kind.source is None and data.source == "digits"
-    if kind.source != "table" and not uses_bundled_data:
+    if kind.runs_program and study.privacy.epsilon is not None:  # the trainer never tries such a program
+        gaps.append(f"unknown: whether the task runs on this data. To try it: p2pfl-node study prepare {study.name}")
+    elif kind.source != "table" and not uses_bundled_data:
         gaps.append("unknown: whether the task runs on this data. A dry run follows the approval")
     elif find_budget(name, config.data) is not None:
         gaps.append("unknown: its exact cost to the privacy budget. A dry run follows the approval")

@@ -1,5 +1,7 @@
 """What a site finds out about a study before any round."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -11,6 +13,7 @@ from appliance.protocol.study import Study
 from appliance.readiness import trainer_dry_run
 from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.review_job import Readiness, ReviewJob
+from appliance.sdk import readiness
 from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder
 from appliance.tables.table_usage import ColumnGaps, TableUsage
@@ -207,3 +210,35 @@ def test_problem_does_not_hide_absent_columns_or_unlabelled_rows(problems):
     usage = TableUsage(source="visits.csv", rows=200, selected=163, unlabelled=37, absent=["weight"])
     fit = _describe_fit(problems, [], Readiness(problems=problems, columns=[], usage=[usage]))
     assert all(fact in fit for fact in (*problems, "weight", "37"))
+
+
+def private_script(bundle):
+    privacy = Privacy(exchange="sum", epsilon=3.0, mechanism="dp-sgd")
+    return replace(with_code(bundle), privacy=privacy, rounds=Rounds(last=3))
+
+
+@pytest.mark.parametrize("loads_data", [False, True])
+@pytest.mark.parametrize(("script", "num_warnings"), [("pass", 0), ("import onlyhere", 1)])
+def test_approval_of_a_private_script_warns_only_of_findings(site, monkeypatch, loads_data, script, num_warnings):
+    bundle = Bundle({"train.py": script})
+    monkeypatch.setattr(trainer_dry_run, "fetch_bundle", lambda *_: bundle)
+    monkeypatch.setattr(readiness, "SETTLE_S", 0.0)
+    order = DryRunOrder(id="1", study=private_script(bundle), loads_data=loads_data)
+    result = trainer_dry_run.check_readiness(order, site.file, site.config, site.file.parent)
+    view = ReadinessView(state=result.state, reason=result.reason, warnings=result.warnings)
+    api = SimpleNamespace(status=lambda _: SimpleNamespace(readiness={"loans": view}))
+
+    warnings = readiness.await_readiness(api, "loans").warnings
+    assert len(warnings) == num_warnings
+    assert all("onlyhere" in text for text in warnings)
+
+
+async def test_review_of_a_private_script_promises_no_dry_run(site):
+    bundle = Bundle({"train.py": "pass\n"})
+    site.propose(private_script(bundle), bundle)
+    site.node.state = replace(site.node.state, loaded_data=None)
+
+    result = await site.study("show", "loans")
+    text = " ".join(result.stdout.split())
+    assert "dry run follows" not in text
+    assert "study prepare loans" in text
