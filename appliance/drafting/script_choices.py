@@ -10,7 +10,7 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value, format_value
 from appliance.drafting.draft import Draft
-from appliance.drafting.study_text import PRIVATE_ROUNDS, choose_edit, pair
+from appliance.drafting.study_text import PRIVATE_ROUNDS, SITE_METRICS_NOTE, choose_edit, comment, pair
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
 from appliance.protocol.settings import Privacy, TaskSettings, Training
 from appliance.protocol.versioning import PRIVATE_SCRIPTS_VERSION, SCRIPT_ARGUMENTS_VERSION
@@ -19,6 +19,10 @@ from appliance.task_types.registry import task_type
 
 _ARGUMENTS_KEY = re.compile(r"(?m)^[ \t]*arguments *=")
 _OPTIONS_HEADER = re.compile(r"(?m)^[ \t]*\[task\.options\].*\n")
+_PRIVATE_SITE_METRICS_NOTE = (
+    "All members see each site's noisy row count and update norm, but no metrics. Without this key they don't, but "
+    "there are no limits on a faulty site."
+)
 _NOTES = {
     "last": "the number of rounds",
     "watch": "the metric that selects the best model",
@@ -80,6 +84,7 @@ def choose_privacy(draft: Draft, epsilon: float | None, batch_size: int | None, 
     text = _with_keys(draft.text, "training", {"batch_size": batch_size})
     text = _with_keys(text, "rounds", {"last": PRIVATE_ROUNDS, "watch": None})
     text = _with_keys(text, "privacy", {"mechanism": "dp-sgd", "epsilon": epsilon, "delta": delta})
+    text = text.replace(comment(SITE_METRICS_NOTE), comment(_PRIVATE_SITE_METRICS_NOTE))
     report = [
         ("privacy", f"epsilon {epsilon:g} at delta {delta:g}, for each row (not each person)"),
         ("", "the script must call train_private; no site shares metrics"),

@@ -31,6 +31,10 @@ SCHEDULED_ROUNDS = 40
 SCHEDULED_PATIENCE = 10
 TREE_ROUNDS = 100
 TREE_PATIENCE = 8
+SITE_METRICS_NOTE = (
+    "All members see each site's row count, validation metrics and update norm. Without this key they "
+    "don't, but there are no results by site and no limits on a faulty site."
+)
 PRIVATE_ROUNDS = 10
 PRIVATE_TREE_ROUNDS = 33
 _OPTIONAL_TRAINING_NOTES = {
@@ -334,10 +338,7 @@ def render_privacy(target: Target, *, has_norms: bool, is_binary: bool = False) 
     text = pair("exchange", "sum", _SUM_NOTE)
     if target.has_protocol_2:
         if has_norms:
-            text += comment(
-                "All members see each site's row count, validation metrics and update norm. Without this key they "
-                "don't, but there are no results by site and no limits on a faulty site."
-            )
+            text += comment(SITE_METRICS_NOTE)
         else:
             text += comment(
                 "All members see each site's row count and validation metrics. Without this key they don't, but "

@@ -101,3 +101,9 @@ def test_private_script_rejects_a_key(key, value, named):
     study = replace(PRIVATE, **{section: replace(getattr(PRIVATE, section), **{name: value})})
     assert find_study_error(PRIVATE) == ""
     assert find_study_error(study).startswith(f"{named or key}:")
+
+
+def test_comments_promise_no_shared_metrics():
+    draft = draft_from_entry("s", "train.py", Target(data="d", members=3, protocol=7))
+    assert "validation metrics" in draft.text
+    assert "validation metrics" not in choose_privacy(draft, 3.0, None, protocol=7).text
