@@ -41,6 +41,7 @@ from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import program
 
+_OWN_WEIGHTS = "this trial used the code's own weights, and not those of the study's initial"
 _UNCHANGED_WARNING = (
     "training changed no weight. Check that the optimizer steps the model that the code submits, and that its "
     "learning rate is not 0, as it may be at the start of a warm-up."
@@ -99,7 +100,9 @@ def dry_run_program(
     lines += report_rows("model", [f"{size} per update"])
     metric = _choose_metric(study, evaluation.metric_names)
     lines += report_rows("one round", _describe_round(update, before, metrics, metric))
-    if not task_type(study.task).has_server_app:
+    if study.initial is not None and base is None:
+        lines += report_rows("initial", textwrap.wrap(_OWN_WEIGHTS, 66))
+    elif not task_type(study.task).has_server_app:
         trained = None if update is None else update.weights
         lines += report_initial_tensors(model, trained, base)
     if update is not None and has_same_parameters(model, update.weights):

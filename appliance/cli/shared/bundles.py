@@ -1,9 +1,11 @@
 """The bundle beside a study file, and the options for the program in it."""
 
+import contextlib
 import re
+import shlex
 import shutil
 import tomllib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +45,18 @@ def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
             f"cluster, write it with p2pfl-node study code NAME --out {folder}, and review it"
         )
     return bundle
+
+
+@contextlib.contextmanager
+def naming_draft(study: Study, study_file: Path) -> Iterator[None]:
+    """Make an OperatorError advise ``study prepare FILE``, because the cluster does not know a draft's name."""
+    try:
+        yield
+    except OperatorError as error:
+        command = f"study prepare {shlex.quote(str(study_file))}"
+        by_name = rf"study prepare {re.escape(study.name)}(?!\.?[\w/-])"
+        error.args = (re.sub(by_name, lambda _: command, str(error)),)
+        raise
 
 
 def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) -> Path | None:

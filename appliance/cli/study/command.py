@@ -9,7 +9,7 @@ import click
 import msgspec
 from rich.text import Text
 
-from appliance.cli.shared.bundles import find_local_bundle
+from appliance.cli.shared.bundles import find_local_bundle, naming_draft
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_option, with_config
@@ -98,7 +98,8 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     name = new_study.name
 
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
-    with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
+    interrupted = f"interrupted; to see whether {name} was started: p2pfl-node study list"
+    with explain_interrupt(interrupted), naming_draft(new_study, study_file):
         if follows:
             start_when_ready(api, new_study, submit, skips_first_study=_first_is_trial(config))
         else:

@@ -1,5 +1,6 @@
 """``p2pfl-node study prepare`` and ``study prune``: a site's packages and pinned files for its studies."""
 
+import contextlib
 import os
 import shlex
 import sys
@@ -10,7 +11,7 @@ import click
 import msgspec
 from msgspec import Struct
 
-from appliance.cli.shared.bundles import require_local_bundle
+from appliance.cli.shared.bundles import naming_draft, require_local_bundle
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_option, with_config
@@ -43,9 +44,10 @@ from appliance.readiness.request import StudyStart
 from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.prepared_environment import InstalledPackage
 from appliance.study_setup.prepared_weights import weights_directory
-from appliance.study_setup.study_file import load_study
+from appliance.study_setup.study_file import load_study, read_initial_model
 from appliance.task_types.registry import task_type
 
 _SEVERAL_INDEXES = (
@@ -141,7 +143,7 @@ def prepare(
         _print_json(site, config, target, preparation, pinned)
         return
 
-    _print_preparation(study, preparation, pinned)
+    _print_preparation(target, preparation, pinned)
     click.echo(_check(site, config, target, preparation))
 
 
@@ -164,9 +166,9 @@ def _require_consent(target: _Target, approvals: Approvals, digest: str) -> None
     study = target.study
     name = target.argument
     review = with_config(f"p2pfl-node study show {name}")
-    if target.details is None:
-        review = f"the file and its code, whose digest is {short_digest(study.digest)}"
     if approvals.is_refused(study.digest):
+        if target.details is None:
+            review = "you have reviewed the file and its code"
         raise OperatorError(f"this site has refused the study {name}; to reverse that, approve it after {review}")
 
     if digest:
@@ -174,7 +176,10 @@ def _require_consent(target: _Target, approvals: Approvals, digest: str) -> None
         if len(digits) < SHORT_DIGEST_DIGITS:
             raise OperatorError(f"--digest needs at least the {SHORT_DIGEST_DIGITS} digits that study show prints")
         if not study.digest.startswith(f"sha256:{digits}"):
-            raise OperatorError(f"the study {name} has another digest than {digest}; review it again: {review}")
+            remedy = f"review it again: {review}"
+            if target.details is None:
+                remedy = f"review the file and its code again, and then give --digest {short_digest(study.digest)}"
+            raise OperatorError(f"the study {name} has another digest than {digest}; {remedy}")
         return
 
     if approvals.covers_study(study) or _confirm(study):
@@ -202,7 +207,12 @@ def _confirm(study: Study) -> bool:
     return click.confirm("Have you reviewed it, and do you want to prepare it?", err=True)
 
 
-def _print_preparation(study: Study, preparation: Preparation, pinned: str | None) -> None:
+def _prune_command(target: _Target) -> str:
+    return with_config(f"p2pfl-node study prune {shlex.quote(target.argument)}")
+
+
+def _print_preparation(target: _Target, preparation: Preparation, pinned: str | None) -> None:
+    study = target.study
     if preparation.has_changed:
         click.echo(f"Prepared {study.name}.")
     else:
@@ -212,7 +222,7 @@ def _print_preparation(study: Study, preparation: Preparation, pinned: str | Non
         packages = ", ".join(f"{each.name}=={each.version}" for each in preparation.environment.record.packages)
         click.echo(wrap(f"Its environment has {packages}.", indent=2))
         if not preparation.has_changed:
-            click.echo("To install other wheels, first remove it with p2pfl-node study prune NAME.")
+            click.echo(f"To build it again, first remove it with {_prune_command(target)}")
     if pinned is not None:
         click.echo(f"Its pinned files are in {pinned}")
 
@@ -263,10 +273,13 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
         config=prepared_config(config_for_study(site.file, config, study), study),
         study=study,
         bundle=bundle,
+        base=_find_base_model(config, target),
         start=start,
     )
+    naming = naming_draft(study, Path(target.argument)) if target.details is None else contextlib.nullcontext()
     try:
-        result = run_job(job, site, digest=study.digest)
+        with naming:
+            result = run_job(job, site, digest=study.digest)
         if result.exclusion:
             raise OperatorError(result.exclusion)
     except ConsentError:  # a draft has the code of another member's study
@@ -274,11 +287,31 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
         raise OperatorError(f"{study.name} is prepared, but its code needs further consent; run {command}") from None
     except OperatorError as error:
         text = f"this site can't run the study {study.name} yet: {error}"
-        if preparation.environment is not None:
-            command = with_config(f"p2pfl-node study prune {shlex.quote(target.argument)}")
-            text += f". If the installed packages are the cause, return to the site's own with {command}"
+        if preparation.environment is not None and "task.files: " not in text:  # without its files, no code has run
+            text += f". If the installed packages are the cause, return to the site's own with {_prune_command(target)}"
         raise OperatorError(text) from None
     return f"This site can run the study {study.name}.\n{escape_lines(result.report)}"
+
+
+def _find_base_model(config: Config, target: _Target) -> BaseModel | None:
+    """Return the model from which a program's study starts; None if it names none, or this site can't get it."""
+    study = target.study
+    if study.initial is None or not task_type(study.task).runs_program:
+        return None
+
+    details = target.details
+    with contextlib.suppress(OperatorError):  # the report then says that the trial used other weights
+        if details is None:
+            from_file = read_initial_model(study, Path(target.argument).parent)
+            return StartCheck.observe(config).base_model(study, from_file)
+        if details.view.proposal:
+            return StartCheck.observe(config).base_model(study, from_file=None)
+
+        api = NodeApi(config.state)
+        for entry in api.lineage(details.view.name):
+            if entry.digest == details.initial_model:
+                return BaseModel(content=api.model(entry))
+    return None
 
 
 @click.command(

@@ -83,7 +83,8 @@ class PrivateLoop(FederatedLoop):
         if grant := self._begin(work):
             private_rounds.submit(work, grant, {})
         if work.kind == FINAL_EVALUATION:  # afterwards, so that neither its time nor a crash delays the answer
-            self._evaluate_locally(work, "the final model")
+            title = "the trained model" if is_simulated() else "the final model"  # a trial has only one round
+            self._evaluate_locally(work, title)
 
     def _train_privately(self, store: KeptStateStore, round_: Round, work: Work) -> Iterator[int]:
         self._evaluate_locally(work, f"the global model before round {round_.number}")

@@ -190,11 +190,11 @@ def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[
     if code_dir is None:
         needed = _format_files(list(task.files))
         if is_preparable:
-            yield f"task.files: this site lacks {needed}; {_PREPARE_REMEDY}, or give simulate --code DIR"
+            yield f"task.files: this site lacks {needed}; {_PREPARE_REMEDY}"
         elif task.files:
             yield (
                 f"task.files: the study needs {needed}, but their directory is not set: "
-                "give node.toml a studies.code that has them, or give simulate --code DIR"
+                "give node.toml a studies.code that has them"
             )
         return
 

@@ -7,7 +7,9 @@ import tomllib
 import venv
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
@@ -258,3 +260,50 @@ def test_draft_is_prepared_before_its_start_and_a_harmful_environment_is_removed
     assert "study prune" in run("study", "files", *CONFIG)
     run("study", "prune", "s.toml", *CONFIG)
     run("check", "s.toml", *CONFIG)
+
+
+def prepare_draft(*options, status=0):
+    digest = short_digest(load_study(Path("s.toml")).digest)
+    return run("study", "prepare", "s.toml", "--digest", digest, *options, *CONFIG, status=status)
+
+
+@pytest.mark.slow
+def test_missing_pinned_file_gets_only_the_remedies_of_the_command():
+    make_cluster()
+    write_wheel(Path("wheels"), "absent", "1")
+    write({"src/model/start.txt": "1"})
+    new("src/train.py", "--package", "absent", "--weights", "src/model", *CONFIG)
+    Path("s.files").rename("elsewhere")
+
+    error = prepare_draft("--wheels", "wheels", status=1)
+    assert "study prepare s.toml --weights" in error
+    assert "prune" not in error
+    assert "--code" not in error
+    assert "study prune s.toml" in prepare_draft(status=1)
+    assert "study prepare s.toml --weights" in run("check", "s.toml", *CONFIG, status=1)
+    assert "--code" in run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)
+
+    digest = short_digest(load_study(Path("s.toml")).digest)
+    assert f"--digest {digest}" in run("study", "prepare", "s.toml", "--digest", "0" * 64, *CONFIG, status=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("initial", "is_at_hand"), [("start.safetensors", True), ("study:earlier", False)])
+def test_trial_starts_from_the_initial_model_or_says_that_it_does_not(initial, is_at_hand):
+    make_cluster()
+    script = SCRIPT.replace("zeros(2)", "zeros(2, 'float32')")
+    write({"src/train.py": script.replace("1.0", 'float(work.weights["w"][0])')})
+    new("src/train.py", *CONFIG)
+    save_file({"w": np.full(2, 41, "float32")}, "start.safetensors")
+    write({"s.toml": f'initial = "{initial}"\n{Path("s.toml").read_text()}'})
+
+    report = prepare_draft()
+    assert ("loss 41" in report) is is_at_hand
+    assert ("own weights" in report) is not is_at_hand
+    assert "all members get" not in report
+
+
+@pytest.mark.slow
+def test_simulated_script_that_lacks_a_module_is_told_the_option():
+    write({"src/train.py": "import onlyhere\n"})
+    assert "--python" in run("simulate", "src/train.py", "--rounds", "1", status=1)
