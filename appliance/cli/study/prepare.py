@@ -308,8 +308,11 @@ def _find_base_model(config: Config, target: _Target) -> BaseModel | None:
             return StartCheck.observe(config).base_model(study, from_file=None)
 
         api = NodeApi(config.state)
-        for entry in api.lineage(details.view.name):
-            if entry.digest == details.initial_model:
+        entries = api.lineage(details.view.name)
+        if details.source_study is not None:  # a site may not have the initial model before its approval
+            entries += api.lineage(details.source_study)
+        for entry in entries:
+            if entry.here and entry.digest in (details.initial_model, details.source_model):
                 return BaseModel(content=api.model(entry))
     return None
 
