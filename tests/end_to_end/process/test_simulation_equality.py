@@ -32,6 +32,7 @@ import numpy as np
 from appliance.dp_sgd.secure_random import SecureRandom
 
 SecureRandom._uniform = lambda _, count: 1 - np.random.default_rng(count).random(count)
+SecureRandom.integers = lambda _, count, bound: np.random.default_rng(count).integers(bound, size=count)
 """
 SCRIPT = """\
 import os
