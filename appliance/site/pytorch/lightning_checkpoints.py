@@ -18,6 +18,7 @@ class GlobalCheckpoints:
         self._trainer = trainer
         self.callbacks = find_model_checkpoints(trainer)
         self._intervals = []
+        self._save_last = [callback.save_last for callback in self.callbacks]
         self._finished_epochs = 0
         self._replaceable: set[str] = set()
         """The files of an interrupted round. Lightning would give their successors a version's suffix."""
@@ -29,16 +30,19 @@ class GlobalCheckpoints:
             callback._every_n_train_steps = 0
             callback._train_time_interval = None
             callback._save_on_train_epoch_end = False
+            callback.save_last = False  # older versions save it in every validation, and then skip the best one
             callback.file_exists = functools.partial(self._is_taken, callback.file_exists)
 
     def save(self, finished_epochs: int) -> None:
         """Save the model, for each callback whose interval has ended since the last call, or is at most a round."""
-        for callback, interval in zip(self.callbacks, self._intervals, strict=True):
+        for callback, interval, save_last in zip(self.callbacks, self._intervals, self._save_last, strict=True):
             has_ended = interval > 1 and finished_epochs // interval > self._finished_epochs // interval
             if interval == 1 or has_ended:
                 callback._every_n_epochs = 1
+                callback.save_last = save_last
                 callback.on_validation_end(self._trainer, self._trainer.lightning_module)
                 callback._every_n_epochs = 0
+                callback.save_last = False
         self._finished_epochs = finished_epochs
         self._replaceable = set()
 

@@ -311,7 +311,8 @@ def test_lightning_saves_the_same_files_with_and_without_restarts(tmp_path):
                 script = Lightning(fatal_step=fatal_step)
                 checkpoint = importlib.import_module("lightning.pytorch.callbacks").ModelCheckpoint
                 script.further_callbacks = [
-                    checkpoint(name, "best", save_last=True),
+                    # Without a monitor, Lightning 2.1 itself alternates between best and best-v1.
+                    checkpoint(name, "best", monitor="val_loss", mode="max", save_last=True),
                     checkpoint(name, every_n_epochs=3, save_top_k=-1),
                 ]
                 with contextlib.suppress(KilledError):
