@@ -77,7 +77,9 @@ def test_strategies_are_compared_round_by_round(tmp_path: Path) -> None:
     words = ["--sites", "60", "--alpha", "0.5", "--strategy", "mean", "--strategy", "median"]
     result = _run(tmp_path, 'name = "digits"\n[rounds]\nlast = 3', *words)
     assert result.exit_code == 0, result.output
-    title, headings, _, *rows = result.stdout.splitlines()
+    table, _, note = result.stdout.partition("These figures include")
+    assert "site19" in note
+    title, headings, _, *rows = table.splitlines()
     assert title == "digits on 60 sites: accuracy on all validation samples"
     assert headings.split() == ["after", "round", "mean", "median"]
     numbers = [[float(number) for number in row.split()] for row in rows]
