@@ -187,6 +187,8 @@ def _operate(fleet: Fleet) -> None:
                 shutil.copy(fleet.ca.home / "new-authority" / "both.pem", fleet.nodes[name].home)
         elif "install -m 0644 ca.pem" in commands:
             _renew_all(fleet)
+        elif "model rollback 2" in commands:  # a rollback to the latest version is refused
+            _wait_until(first, "p2pfl-node model list", f"\n{3:7} ")
         fleet.run(host, commands)
         if "-delete" in commands:
             fourth.run("systemctl start p2pfl-node")
