@@ -42,7 +42,7 @@ ADDITIONS = {
             "    absence: Absence | None = None\n    xyz: str | UnsetType = UNSET\n"
         ),
     },
-    "federation/rounds/participant.py": {".round, absence=absence)": '.round, absence=absence, xyz="new")'},
+    "federation/rounds/participant.py": {"return Participation(": 'return Participation(xyz="new",'},
     "node/dispatcher.py": {
         "            case ModelStoredAck() | Participation() | UpdateReady():\n": (
             "            case ModelStoredAck() | Participation() | UpdateReady():\n"
