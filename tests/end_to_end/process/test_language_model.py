@@ -76,7 +76,8 @@ def test_study_survives_its_leader_and_its_export_loads_in_transformers(tmp_path
         leader = until(receiving_leader, "the leader receives a sum", within_s=600, every_s=0.05)
         leader.kill()
         cluster.wait_leader()
-        leader.start()
+        cluster.start(leader.name)
+        until(lambda: [each for each in leader.api.studies() if each.view.name == "chat"], "it has applied its log")
         cluster.wait_state("chat", "finished", within_s=900)
 
         assert [entry.updates for entry in cluster["node1"].lineage("chat")[-2:]] == [3, 3]
