@@ -176,6 +176,8 @@ def _operate(fleet: Fleet) -> None:
         elif "pki install" in commands:
             shutil.copy(fleet.ca.home / "new.pem", first.path(PKI))
         elif "pki revoke" in commands:
+            # The round after the rollback needs the sites of the first sum on that model, which may include node4.
+            _wait_for_next_version(first, first)
             for name in ("node1", "node2"):
                 fleet.nodes[name].run("p2pfl-node member remove node4")
         elif "pki distribute" in commands:
@@ -195,8 +197,13 @@ def _operate(fleet: Fleet) -> None:
             assert "node4 is now a voter" in first.run("p2pfl-node member add node4 --host 10.0.0.14")
             fourth.run("p2pfl-node study approve digits")
     _wait_until(first, "p2pfl-node status", "Cluster is healthy")
-    newest = re.findall(r"^ {0,6}(\d+) ", first.run("p2pfl-node model list"), re.MULTILINE)[-1]
-    _wait_until(fleet.nodes["node3"], "p2pfl-node model list", f"\n{int(newest) + 1:7} ")
+    _wait_for_next_version(first, fleet.nodes["node3"])
+
+
+def _wait_for_next_version(source: Machine, observer: Machine) -> None:
+    """Wait until ``observer`` has the version after the one that is the latest at ``source``."""
+    newest = re.findall(r"^ {0,6}(\d+) ", source.run("p2pfl-node model list"), re.MULTILINE)[-1]
+    _wait_until(observer, "p2pfl-node model list", f"\n{int(newest) + 1:7} ")
 
 
 def _prepare(fleet: Fleet, name: str) -> None:
