@@ -152,4 +152,4 @@ def test_work_does_not_grow_with_finished_studies(counts, work):
 def test_review_compares_with_each_finished_study_but_builds_no_view_of_it(counts):
     few, many = counts
     added_studies = 4 * (COPIES - 1)
-    assert (many["review"] - few["review"]) / added_studies <= 30  # a view takes more than 100 calls
+    assert (many["review"] - few["review"]) / added_studies <= 20  # a view takes more than 100 calls

@@ -26,7 +26,7 @@ SLACK_S = 0.25
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-MAX_PAGE_BYTES = 125_000
+MAX_PAGE_BYTES = 120_000
 
 EXPECTED_TEXTS = {
     "site-results": ["The metrics of node3 stand apart", "changed after round 12"],
@@ -209,7 +209,7 @@ async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser:
 
 
 @pytest.mark.release
-async def test_page_load_transfers_at_most_125_kilobytes(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_page_load_transfers_at_most_120_kilobytes(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.node.api.console.KEEPALIVE_INTERVAL_S", 60)  # a slow machine would count keepalives
     async with open_console(browser, healthy(), models=1000) as view:
         network = await view.page.context.new_cdp_session(view.page)

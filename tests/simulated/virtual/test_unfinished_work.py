@@ -209,9 +209,6 @@ async def test_restored_node_follows_a_leader_that_joined_five_changes_after_its
             await cluster.run(7)
 
         await restore(cluster, "node3", backup)
-        # The remedy of a restore always names a recovery, for the case that the other members are gone for good.
-        others = [problem for problem in cluster["node3"].status().problems if problem.kind != "fault-restore"]
-        assert others
-        assert "member recover" not in str(others)
+        assert "member recover" not in str(cluster["node3"].status())
         await cluster.until(lambda: not is_restoring(cluster, "node3"), 30)
         assert cluster["node3"].status().leader == "node6"
