@@ -1,20 +1,16 @@
 """Writes the console's modules and styles, and a snapshot of a study, into one HTML file."""
 
 import base64
-import graphlib
 import hashlib
-import re
 from collections.abc import Mapping
 
 import msgspec
 
-from appliance.node.api.page_files import PAGE_DIR
+from appliance.node.api.page_files import PAGE_DIR, link_modules
 
 REPORT_FILE = "report.html"
 _ENTRY_MODULE = "report.js"
 _STYLESHEETS = ("console.css", "charts.css", "print.css")
-_IMPORT = re.compile(r'^import (?P<names>\{[^}]*\}) from "\./(?P<module>[\w.]+)";$', re.MULTILINE)
-_EXPORT = re.compile(r"^export (?P<declaration>(?:const|function|async function) (?P<name>\w+))", re.MULTILINE)
 
 _TEMPLATE = """<!doctype html>
 <html lang="en" class="report">
@@ -39,7 +35,7 @@ _TEMPLATE = """<!doctype html>
 
 def render_report(snapshot: Mapping[str, object]) -> bytes:
     """Return a page that shows the snapshot. Its policy lets it run only its own script, and request nothing."""
-    script = _link_modules()
+    script = link_modules(_ENTRY_MODULE)
     style = "".join((PAGE_DIR / name).read_text(encoding="utf-8") for name in _STYLESHEETS)
     policy = (
         f"default-src 'none'; script-src {_hash_source(script)}; style-src {_hash_source(style)}; img-src data:; "
@@ -54,28 +50,3 @@ def render_report(snapshot: Mapping[str, object]) -> bytes:
 def _hash_source(text: str) -> str:
     digest = hashlib.sha256(text.encode()).digest()
     return f"'sha256-{base64.b64encode(digest).decode()}'"
-
-
-def _link_modules() -> str:
-    """Return the entry module and all that it imports as one script, because an inline module can't be imported."""
-    sources = {}
-    imports = {}
-    unread = [_ENTRY_MODULE]
-    while unread:
-        name = unread.pop()
-        if name not in sources:
-            sources[name] = (PAGE_DIR / name).read_text(encoding="utf-8")
-            imports[name] = [match["module"] for match in _IMPORT.finditer(sources[name])]
-            unread.extend(imports[name])
-
-    order = graphlib.TopologicalSorter(imports).static_order()
-    functions = [_as_function(name, sources[name]) for name in order]
-    return "\nconst modules = {};\n" + "".join(functions)
-
-
-def _as_function(name: str, source: str) -> str:
-    """Return a statement that runs a module in a scope of its own, and stores its exports in ``modules``."""
-    exports = ", ".join(match["name"] for match in _EXPORT.finditer(source))
-    body = _IMPORT.sub(r'const \g<names> = modules["\g<module>"];', source)
-    body = _EXPORT.sub(r"\g<declaration>", body)
-    return f'modules["{name}"] = (() => {{\n{body}return {{ {exports} }};\n}})();\n'

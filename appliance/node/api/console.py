@@ -7,16 +7,15 @@ from typing import NamedTuple
 
 import msgspec
 from aiohttp import web
-from aiohttp.typedefs import Handler
 
 from appliance.federation.studies.index import Memo
 from appliance.node.api.finished_feed import FinishedFeed
 from appliance.node.api.node_interface import BackendSlot
-from appliance.node.api.page_files import PAGE_DIR
+from appliance.node.api.page_files import PAGE_DIR, link_modules
 from appliance.node.api.public_status import public_status
 from appliance.sdk.views.status import Status
 
-_CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+_ENTRY_MODULE = "console.js"
 _INDENTATION = re.compile(rb"^ +", re.MULTILINE)
 _LEADING_COMMENT = re.compile(rb"^(//[^\n]*|/\*.*?\*/)", re.MULTILINE | re.DOTALL)
 
@@ -236,20 +235,14 @@ def page_routes(*, is_demo: bool = False) -> list[web.RouteDef]:
     Args:
         is_demo: add a button that kills the leader.
     """
-    routes = []
-    for file in PAGE_DIR.iterdir():
-        if file.suffix not in _CONTENT_TYPES or file.name.startswith("."):
-            continue
+    page = (PAGE_DIR / "index.html").read_bytes()
+    if is_demo:
+        page = page.replace(b"</title>", b"</title>" + DEMO_META_TAG, 1)
+    script = _minify(link_modules(_ENTRY_MODULE).encode())
 
-        content = file.read_bytes()
-        if file.suffix == ".js":
-            content = _minify(content)
-        if is_demo and file.name == "index.html":
-            content = content.replace(b"</title>", b"</title>" + DEMO_META_TAG, 1)
-
-        path = "/" + file.name.removesuffix("index.html")
-        handler = _static_handler(content, _CONTENT_TYPES[file.suffix])
-        routes.append(web.get(path, handler))
+    routes = [_static_route("/", page, "text/html"), _static_route(f"/{_ENTRY_MODULE}", script, "text/javascript")]
+    for file in PAGE_DIR.glob("[!.]*.css"):
+        routes.append(_static_route(f"/{file.name}", file.read_bytes(), "text/css"))
     return routes
 
 
@@ -259,10 +252,10 @@ def _minify(script: bytes) -> bytes:
     return _LEADING_COMMENT.sub(b"", unindented)
 
 
-def _static_handler(content: bytes, content_type: str) -> Handler:
+def _static_route(path: str, content: bytes, content_type: str) -> web.RouteDef:
     async def handle(_: web.Request) -> web.Response:
         response = web.Response(body=content, content_type=content_type, charset="utf-8", headers=_HEADERS)
         response.enable_compression()
         return response
 
-    return handle
+    return web.get(path, handle)

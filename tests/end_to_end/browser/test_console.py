@@ -392,11 +392,11 @@ async def test_page_follows_finished_studies_that_the_status_omits(browser: Brow
     async with open_console(
         browser, healthy(studies=[older, study("old", "finished"), running], study="running")
     ) as view:
-        names = "async () => (await import('./store.js')).store.status.studies.map((study) => study.name)"
-        assert await view.page.evaluate(names) == ["older", "old", "running"]
+        names = view.page.locator("#studies .name a")
+        await expect(names).to_have_text(["running", "old", "older"])
 
         stopped = study("older", "finished", text="finished: it was stopped", phrase="finished: it was stopped")
         await view.show(healthy(studies=[stopped, running], study="running"))
-        assert await view.page.evaluate(names) == ["older", "running"]
+        await expect(names).to_have_text(["running", "older"])
         await expect(view.page.locator("#studies")).to_contain_text("it was stopped")
         assert view.errors == []

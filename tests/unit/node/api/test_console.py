@@ -128,8 +128,8 @@ def test_no_string_in_a_script_spans_lines() -> None:
 
 async def test_content_security_policy_forbids_external_resources(tmp_path: Path) -> None:
     async with served(FakeNode(), tmp_path) as port, aiohttp.ClientSession() as session:
-        for path in (file.name.removesuffix("index.html") for file in console.PAGE_DIR.iterdir()):
-            async with session.get(f"http://127.0.0.1:{port}/{path}") as response:
+        for route in console.page_routes():
+            async with session.get(f"http://127.0.0.1:{port}{route.path}") as response:
                 assert response.status == 200
                 policy = response.headers["Content-Security-Policy"]
                 assert policy.startswith("default-src 'none'; script-src 'self';")
