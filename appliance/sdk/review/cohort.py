@@ -23,10 +23,11 @@ _DIFFERENCE_WARNING = (
 
 def find_cohort(task: TaskSettings) -> CohortOptions | None:
     """Return the cohort of a built-in study of a table; None for another study, or if its options are invalid."""
+    kind = task_type(task)
     try:
-        if task_type(task).has_feature_columns:
+        if kind.has_feature_columns:
             return tabular_options.parse_options(task.options).cohort
-        if task_type(task).declares_totals:
+        if kind.declares_totals:
             return option_parsing.parse_options(task.options)
     except OperatorError:
         pass  # the review's check of the columns reports the error
@@ -84,6 +85,10 @@ def describe_rows(task: TaskSettings) -> str:
 def _describe_cohort(task: TaskSettings, cohort: CohortOptions | None) -> str:
     if cohort:
         return describe_where(cohort)
-    if task_type(task).declares_totals:
+
+    kind = task_type(task)
+    if kind.declares_totals:
         return "unknown, because its options are invalid"
-    return f"those that the code of {task.name} selects"
+    if kind.runs_program:
+        return "the rows that its code selects"
+    return f"the rows that the code of {task.name} selects"

@@ -197,6 +197,9 @@ def _needs_all_named_sites(study: Study) -> bool:
 
 def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
     """Return a warning if the study may train from another study's base model, with its seed and on its data."""
+    if not _is_repeatable(study):
+        return ""
+
     names = [other.name for other in studies if other.name != study.name and _may_repeat(study, other)]
     if not names:
         return ""
@@ -207,14 +210,17 @@ def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
     )
 
 
+def _is_repeatable(study: Study) -> bool:
+    """Return whether a study trains, and depends on its seed. No seed repeats a private script's batches or noise."""
+    return not study.is_evaluation_only and not study.is_private_script
+
+
 def _may_repeat(study: Study, other: Study) -> bool:
-    if study.is_evaluation_only or other.is_evaluation_only:
-        return False
-    if study.is_private_script or other.is_private_script:  # no seed repeats its batches or its noise
-        return False
     if study.training.seed != other.training.seed:
         return False
     if (study.task.name, study.task.data) != (other.task.name, other.task.data):
+        return False
+    if not _is_repeatable(other):
         return False
     if study.initial is None:
         ignored = {"threshold": None}  # it does not affect training
