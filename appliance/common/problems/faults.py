@@ -190,15 +190,24 @@ CONFLICTING_VOTES = _fault_with_advice(
 _RESTORED = "this node was restored from a backup, and does not vote until the others have made it a learner."
 _RESTORED_ADVICE = (
     "That needs protocol 2 or later, and a leader. If this lasts although other members have a leader, join with a new "
-    "export from one of them. If the other members are gone for good, as when this node became the only voter after "
-    "its backup, stop it and run member recover. Test the connections with"
+    "export from one of them."
 )
-RESTORED = Problem(
-    kind="fault-restore",
-    message="{node}: " + _RESTORED,
-    remedy=f"{_RESTORED_ADVICE}:",
-    command=_CHECK_PEERS_COMMAND,
-    line=f"{_RESTORED} {_RESTORED_ADVICE} {_CHECK_PEERS_COMMAND}",
+
+
+def _restored(advice: str) -> Problem:
+    return Problem(
+        kind="fault-restore",
+        message="{node}: " + _RESTORED,
+        remedy=f"{advice} Test the connections with:",
+        command=_CHECK_PEERS_COMMAND,
+        line=f"{_RESTORED} {advice} Test the connections with {_CHECK_PEERS_COMMAND}",
+    )
+
+
+RESTORED = _restored(_RESTORED_ADVICE)
+RESTORED_ALONE = _restored(
+    f"{_RESTORED_ADVICE} It reaches no other voter. If they are gone for good, as when this node became the only "
+    "voter after its backup, stop it and run member recover."
 )
 _RESTORE_LIMIT = "{node} has reached the limit of {limit} restores, and can't vote"
 RESTORE_LIMIT_OWN_ANCHOR = _fault_with_advice(

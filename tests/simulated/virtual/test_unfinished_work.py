@@ -212,3 +212,20 @@ async def test_restored_node_follows_a_leader_that_joined_five_changes_after_its
         assert "member recover" not in str(cluster["node3"].status())
         await cluster.until(lambda: not is_restoring(cluster, "node3"), 30)
         assert cluster["node3"].status().leader == "node6"
+
+
+@on_virtual_time
+async def test_restored_node_advises_recovery_only_while_it_reaches_no_voter(tmp_path):
+    def advises_recovery():
+        return "member recover" in str(cluster["node0"].status())
+
+    async with consortium(tmp_path, 3) as (cluster, _):
+        backup = cluster.copy("node0")
+        cluster.kill("node1")
+        cluster.kill("node2")
+        await restore(cluster, "node0", backup)
+        await cluster.until(advises_recovery)
+
+        cluster.start("node1")
+        await cluster.until(lambda: not advises_recovery())
+        assert is_restoring(cluster, "node0")

@@ -31,7 +31,7 @@ def test_page_has_every_kind_and_every_explanation():
 def test_restore_fault_names_the_command_that_tests_connections():
     assert faults.RESTORED.command == "p2pfl-node check --peers"
     assert faults.RESTORED.line.endswith(faults.RESTORED.command)
-    assert "member recover" in faults.RESTORED.remedy
+    assert "member recover" in faults.RESTORED_ALONE.remedy
 
 
 def test_checkpoint_fault_points_to_the_disk_of_the_trainer():
