@@ -31,8 +31,9 @@ def main() -> None:
     """Serve key requests. The only command-line argument is the size of long keys in bits."""
     bits = {LONG: int(sys.argv[1]), SHORT: SHORT_BITS}
     os.nice(NICENESS)
-    # Ctrl-C signals the whole process group, but only the parent should end this process.
+    # Ctrl-C and systemd signal all of the node's processes, but only the parent should end this one.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
     pending: deque[bytes] = deque()
     delay_s = 0.0

@@ -137,6 +137,17 @@ def test_pool_keeps_serving_keys_after_child_is_killed(caplog: pytest.LogCapture
     assert re.search(r"key generation .*exited", caplog.text)
 
 
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_child_outlasts_a_signal_that_stops_the_node(number):
+    with RsaKeyPool(1, BITS) as pool:
+        _wait_for(lambda: pool.available == 1)
+        child = pool._child
+        os.kill(child.pid, number)
+        pool.acquire_long_key()
+        pool.acquire_long_key()
+        assert child.poll() is None
+
+
 def test_pool_reports_fault_until_child_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     start = key_pool._start_child
 
