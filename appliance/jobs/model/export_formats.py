@@ -49,6 +49,10 @@ _LOCAL_MODEL_WARNING = (
     "this program includes a local model trained on one site's data alone; it should not leave that site"
 )
 _SCRIPT_MODEL_WARNING = "this model has weights that one site has trained alone; it should not leave that site"
+_COMPLETE_NEEDS_TASK = (
+    "--complete has added nothing, because only the study's program can build its network. If that has frozen "
+    "tensors, build it first, and load this file with load_state_dict(..., strict=False)."
+)
 _OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
 _TIED_KEY = "tied"
 
@@ -101,6 +105,8 @@ class Export:
         self.notes += export_notes(self.study.task)
         if self._local_entries and self.script_model is None:
             self.notes.append(self._describe_local_entries())
+        if complete and task_type(self.study.task).runs_program:
+            self.notes.append(_COMPLETE_NEEDS_TASK)
         if self._expected_inputs:
             self.notes.append(self._expected_inputs)
         if self._monotone and self.form != "committed":  # the signed bytes are evidence, also of a fault

@@ -236,6 +236,12 @@ async def test_language_model_in_its_own_dtype_loads_in_transformers_and_starts_
     assert program.initial_model(site.as_initial_model())[:] == program.initial_model(b"")[:]
 
 
+async def test_complete_says_that_it_adds_nothing_to_the_model_of_a_script(site):
+    site.commit(TaskSettings("script"), safetensors.torch.save({"weight": torch.ones(2)}), "fedadam")
+    assert "--complete" not in await site.export()
+    assert "--complete" in await site.export("--complete", "--force")
+
+
 async def test_complete_rejects_frozen_view_of_row(site):
     site.train(view=True)
     assert "site's data" in _error_message(await site.invoke("--complete"))
