@@ -363,7 +363,7 @@ def _add_rows(grid: Table, heading: str, texts: Iterable[str]) -> None:
 )
 @config_option
 def resign(file: Path) -> None:
-    """Ask the leader to step down, and wait until another node is elected."""
+    """Ask the leader to step down, and wait for the next election. With raftos, it may be elected again."""
     api = NodeApi(load(file).state)
     before = api.status()
     api.resign()
