@@ -34,6 +34,14 @@ class ConfigurationError(OperatorError, ValueError):
     """An invalid configuration file. The message names the file, the key and the allowed values."""
 
 
+class MissingPackageError(OperatorError):
+    """A study's code needs a package that its interpreter lacks, or has in another version than the study pins."""
+
+
+class PinnedFilesError(OperatorError):
+    """A file of ``task.files`` is missing, unreadable, or has another digest. None of the study's code has run."""
+
+
 class PrivacyError(OperatorError):
     """A site may release nothing more about its rows: their privacy budget is spent, or the study has no budget."""
 

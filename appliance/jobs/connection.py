@@ -88,8 +88,8 @@ class Connection:
                     messages.send(self.writer, answer)
                 case messages.OutputChunk(content) if output is not None:
                     output.write(content)
-                case messages.Failed(reason):
-                    raise OperatorError(reason)
+                case messages.Failed() as failure:
+                    raise failure.to_error()
                 case messages.Finished():
                     result: Result = messages.receive(self.reader, job.result_type)
                     return result

@@ -15,6 +15,7 @@ from typing import IO, Any
 import msgspec
 from msgspec import Struct
 
+from appliance.common.errors import MissingPackageError, OperatorError, PinnedFilesError
 from appliance.common.zero_copy import read_chunks
 
 GREETING = b"\0p2pfl-node job\n"
@@ -24,6 +25,7 @@ MAX_MESSAGE_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 """The limit for a message with its detached values, which is the machine's memory."""
 _PLACEHOLDER = b"\0p2pfl-node detached value\n"
 _LENGTH = struct.Struct(">Q")
+_CAUSES = {error_type.__name__: error_type for error_type in (MissingPackageError, PinnedFilesError)}
 
 
 class Request(Struct, frozen=True):
@@ -60,7 +62,14 @@ class OutputChunk(Struct, frozen=True, tag="output"):
 
 
 class Failed(Struct, frozen=True, tag="failed"):
+    """A job's error. ``cause`` is the name of its class, which is kept only if commands have a remedy for it."""
+
     reason: str
+    cause: str = ""
+
+    def to_error(self) -> OperatorError:
+        error_type = _CAUSES.get(self.cause, OperatorError)
+        return error_type(self.reason)
 
 
 class Finished(Struct, frozen=True, tag="finished"):

@@ -119,7 +119,7 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
         return [messages.Finished(), result]
     except ApplianceError as error:
         print_traceback(error)
-        reason = str(error)
+        return [messages.Failed(escape_unprintable(str(error)), cause=type(error).__name__)]
     except ModuleNotFoundError as error:
         description = describe_missing_module(error) or error
         reason = f"{sys.executable}: {description}"

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from appliance.common.data_problems import DataError, ReadinessProblem
-from appliance.common.errors import ApplianceError, OperatorError, PrivacyError
+from appliance.common.errors import ApplianceError, MissingPackageError, OperatorError, PrivacyError
 from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.jobs.site_python import study_python
@@ -74,7 +74,7 @@ def assess_readiness(
         with reading(), task_environment(study, request.config.data):
             run = _run(request, depth)
     except ApplianceError as error:
-        error.args = (add_remedy(str(error), study),)
+        error.args = (add_remedy(error, study),)
         assessment.obstacles.append(Obstacle(error, _find_kind(error)))
         return assessment
 
@@ -100,7 +100,7 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
 
     with listing_packages(request.libraries):
         for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
-            error.args = (add_remedy(str(error), study),)
+            error.args = (add_remedy(error, study),)
             obstacles.append(Obstacle(error, "missing-software"))
     is_recorded = bool(study.task.requirements) and not task_type(study.task).is_started_by_site
     if request.bundle is None and not is_recorded:
@@ -175,5 +175,4 @@ def _find_kind(error: ApplianceError) -> ReadinessProblem | None:
 
 
 def _lacks_module(error: ApplianceError) -> bool:
-    # A program runs in another process, so only the text of its exception is known.
-    return isinstance(error.__context__, ModuleNotFoundError) or "ModuleNotFoundError" in str(error)
+    return isinstance(error, MissingPackageError) or isinstance(error.__context__, ModuleNotFoundError)

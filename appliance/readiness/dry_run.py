@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, PinnedFilesError
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
 from appliance.jobs.job import Caller, Code, Inputs, Job
@@ -97,6 +97,8 @@ class DryRunJob(Job[DryRun], frozen=True):
             reasons += assessment.other_versions  # they may be the cause
             if self.repin_hint and any(isinstance(error, CodeMismatchError) for error in errors):
                 reasons.append(self.repin_hint)
+            if any(isinstance(error, PinnedFilesError) for error in errors):
+                raise PinnedFilesError("; ".join(reasons))
             raise OperatorError("; ".join(reasons))
 
         lines = [*report_environment(config, self.study), run.report]

@@ -22,7 +22,6 @@ from appliance.protocol.study import Study
 from appliance.readiness.assessment import Obstacle, assess_readiness
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
-from appliance.sdk.views.status import PRIVATE_SCRIPT_REASON
 from appliance.site.client import SOCKET, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.study_setup.prepared_environment import outdated_warning
@@ -138,7 +137,10 @@ def _find_skip_reason(study: Study) -> str:
     if not task_type(study.task).runs_program:
         return ""
     if study.is_private_script:
-        return f"{PRIVATE_SCRIPT_REASON}; unless you have done so, try it with p2pfl-node study prepare {study.name}"
+        return (
+            "a private script has no dry run, whose outcome would depend on the rows; unless you have done so, try it "
+            f"with p2pfl-node study prepare {study.name}"
+        )
     if study.privacy.epsilon is not None:
         return "its program accounts for its own privacy loss, so it has no dry run"
     if importlib.util.find_spec("aiohttp") is None:

@@ -7,7 +7,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views.status import PRIVATE_SCRIPT_REASON, ReadinessView
+from appliance.sdk.views.status import ReadinessView
 
 TIMEOUT_S = 30.0
 """The longest wait for the trainer's dry run, which then continues in the background."""
@@ -25,8 +25,11 @@ class ReadinessReport(NamedTuple):
 
 def await_readiness(api: NodeApi, name: StudyName) -> ReadinessReport:
     """Wait for the dry run of an approved study. It raises no OperatorError, because the approval stands."""
+    has_dry_run = True
     try:
         view = _poll(api, name)
+        if view is not None and view.state == "unknown":
+            has_dry_run = not api.study(name).study.is_private_script
     except OperatorError as error:
         view = ReadinessView(state="unknown", reason=str(error))
     if view is None:
@@ -39,7 +42,7 @@ def await_readiness(api: NodeApi, name: StudyName) -> ReadinessReport:
             text += " (after a change to node.toml, run p2pfl-node reload)"
         warnings.append(text)
     elif view.state == "unknown":
-        if not view.reason.startswith(PRIVATE_SCRIPT_REASON):  # that is no finding about this site
+        if has_dry_run:  # otherwise, this is no finding about the site
             warnings.append(f"it is unknown whether this site can run {name}: {view.reason}")
     elif view.state != "ready":
         warnings.append(f"the dry run of {name} has not finished; for its result: p2pfl-node study show {name}")

@@ -16,7 +16,7 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import show_progress
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, PinnedFilesError
 from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
 from appliance.common.text_sanitizing import escape_lines
 from appliance.common.wrapping import format_warning, wrap
@@ -287,7 +287,7 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
         raise OperatorError(f"{study.name} is prepared, but its code needs further consent; run {command}") from None
     except OperatorError as error:
         text = f"this site can't run the study {study.name} yet: {error}"
-        if preparation.environment is not None and "task.files: " not in text:  # without its files, no code has run
+        if preparation.environment is not None and not isinstance(error, PinnedFilesError):
             text += f". If the installed packages are the cause, return to the site's own with {_prune_command(target)}"
         raise OperatorError(text) from None
     return f"This site can run the study {study.name}.\n{escape_lines(result.report)}"

@@ -188,7 +188,7 @@ class ProgramSite:
         while program is not None and not self._queue.is_polled:
             status = self._wait(program)
             if status:
-                raise OperatorError(f"the program fails: {program.failure()}")
+                raise program.failure().to_error("the program fails: ")
             if status is not None:
                 return
 
@@ -259,7 +259,7 @@ class ProgramSite:
             if exit_status is None or assignment.is_done:
                 continue
             if exit_status != 0 or is_newly_started:
-                raise OperatorError(f"the program fails: {program.failure()}")
+                raise program.failure().to_error("the program fails: ")
 
             # A program may exit after each assignment. This exit followed an earlier assignment, so start it again.
             program.close()

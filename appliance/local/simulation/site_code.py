@@ -4,12 +4,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.local.simulation.site import naming_site
 from appliance.protocol.settings import TaskSettings
 from appliance.study_setup.prepared_weights import site_code_directory
-from appliance.trainer.loading.task_code import find_file_mismatches, verify_requirements
+from appliance.trainer.loading.task_code import require_pinned_files, verify_requirements
 
 
 def verify_site_code(task: TaskSettings, configs: Sequence[Config]) -> None:
@@ -21,8 +20,7 @@ def verify_site_code(task: TaskSettings, configs: Sequence[Config]) -> None:
 
 def _verify_directory(task: TaskSettings, code_dir: Path | None) -> None:
     if task.bundle:
-        if problems := list(find_file_mismatches(task, code_dir)):
-            raise OperatorError("; ".join(problems))
+        require_pinned_files(task, code_dir)
         return
 
     search_path = list(sys.path)

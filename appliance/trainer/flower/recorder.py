@@ -80,7 +80,7 @@ def _raise_failure(failure: Failure, log: Path) -> NoReturn:
         text = "\n".join(["The app's log ends with:", *lines, ""])
         sys.stderr.write(escape_lines(text))
     if failure.exception:
-        raise OperatorError(f"the app fails at this site: {failure}")
+        raise failure.to_error("the app fails at this site: ")
     raise OperatorError(failure.text)
 
 

@@ -16,7 +16,7 @@ from appliance.site.client import Site
 from appliance.study_setup.bundle_files import write_bundle
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
-from appliance.trainer.loading.task_code import find_file_mismatches
+from appliance.trainer.loading.task_code import require_pinned_files
 from appliance.trainer.programs.failures import Failure
 
 
@@ -33,8 +33,7 @@ def unpack(bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Pa
         code_dir: ``studies.code``. The files in it that ``task.files`` pins are placed beside the bundle's files.
     """
     task_type(task).validate_bundle(bundle)
-    if problems := list(find_file_mismatches(task, code_dir)):
-        raise OperatorError("; ".join(problems))
+    require_pinned_files(task, code_dir)
 
     with state_errors("write", parent):
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import MissingPackageError, OperatorError, PinnedFilesError
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, STATISTICS_TASK, TaskSettings
 from appliance.study_setup.bundle_files import read_bundle
@@ -179,9 +179,15 @@ def find_requirement_errors(task: TaskSettings, code_dir: Path | None) -> Iterat
 
     if not task_type(task).runs_bundled_program:  # a bundled program runs in the site's own interpreter
         for mismatch in find_package_mismatches(task.packages):
-            yield OperatorError(mismatch)
+            yield MissingPackageError(mismatch)
     for mismatch in find_file_mismatches(task, code_dir):
-        yield OperatorError(mismatch)
+        yield PinnedFilesError(mismatch)
+
+
+def require_pinned_files(task: TaskSettings, code_dir: Path | None) -> None:
+    """Raise PinnedFilesError unless ``code_dir`` has exactly the files of ``task.files``."""
+    if problems := list(find_file_mismatches(task, code_dir)):
+        raise PinnedFilesError("; ".join(problems))
 
 
 def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, cast, get_args
 
 from appliance.common.data_problems import ExceptionType
+from appliance.common.errors import MissingPackageError, OperatorError
 
 _MAX_CAUSES = 20
 _MAX_TEXT_LENGTH = 800
@@ -69,6 +70,12 @@ class Failure(NamedTuple):
         if not self.file:
             return self.text
         return f"{self.text} ({self.file}, line {self.line})"
+
+    def to_error(self, prefix: str = "") -> OperatorError:
+        """Return an error with this text, whose type tells a command which remedy applies."""
+        if self.exception == "ModuleNotFoundError":
+            return MissingPackageError(f"{prefix}{self}")
+        return OperatorError(f"{prefix}{self}")
 
 
 def locate_failure(error: BaseException, folder: Path) -> Failure:

@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
-from appliance.trainer.programs.package_versions import add_remedy, describe_absent, with_prepare_advice
+from appliance.trainer.programs.package_versions import describe_absent, with_prepare_advice
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -26,17 +26,20 @@ class MissingPackages(Struct, frozen=True):
         errors: what the code can't start without.
         warnings: what the code may not need.
         versions: the installed version of each package of ``task.requirements``.
+        can_run: false if the interpreter itself has failed.
     """
 
     errors: list[str]
     warnings: list[str] = []
     versions: dict[str, str] = {}
+    can_run: bool = True
 
     def describe_errors(self, study: Study) -> str:
         text = f"this site lacks {'; '.join(self.errors)}"
-        if probe.NOT_INSTALLED in self.versions.values():  # such as flwr, without which no app starts
+        lacks_recorded_package = probe.NOT_INSTALLED in self.versions.values()  # such as flwr, which every app needs
+        if self.can_run and (lacks_recorded_package or study.task.packages):
             return with_prepare_advice(text, study)
-        return add_remedy(text, study)
+        return text
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
@@ -80,7 +83,7 @@ def find_missing_packages(
             reason = error.strerror
         else:
             reason = "it is not Python 3.11 or later, or can't parse the code"
-        return MissingPackages(errors=[f"{key}: {python} can't be run ({reason})"])
+        return MissingPackages(errors=[f"{key}: {python} can't be run ({reason})"], can_run=False)
 
     location = f" in {python}"
     if runs_program or data.python:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from appliance.common.errors import ApplianceError, MissingPackageError
 from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, MAX_VERSION_LENGTH, VERSION_PATTERN
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import TaskSettings
@@ -24,13 +25,11 @@ def with_prepare_advice(text: str, study: Study) -> str:
     return f"{text}; the study lists no packages to install, which its author can add with study new --package"
 
 
-def add_remedy(error: str, study: Study) -> str:
+def add_remedy(error: ApplianceError, study: Study) -> str:
     """Return an error's text with the study's own command, if ``study prepare`` may correct it."""
-    if f"study prepare {study.name}" in error:
-        return error
-    if "ModuleNotFoundError" in error or "task.packages: " in error:  # only the text of a program's error is known
-        return with_prepare_advice(error, study)
-    return error.replace("study prepare NAME", f"study prepare {study.name}")
+    if isinstance(error, MissingPackageError):
+        return with_prepare_advice(str(error), study)
+    return str(error).replace("study prepare NAME", f"study prepare {study.name}")
 
 
 def describe_absent(task: TaskSettings, versions: Mapping[str, str], missing_modules: Sequence[str]) -> Iterator[str]:

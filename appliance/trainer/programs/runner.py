@@ -174,7 +174,7 @@ class ProgramRunner:
             raise
         except OperatorError as error:
             log.warning("study %s: %s", study.name, error)
-            site.fail(add_remedy(str(error), study), order.number)
+            site.fail(add_remedy(error, study), order.number)
             return
         finally:
             self._kill_orphans()
@@ -209,7 +209,7 @@ class ProgramRunner:
             except NodeGoneError:
                 return False
             except OperatorError as error:
-                problem = f"can't continue its personal epochs: {add_remedy(str(error), study)}"
+                problem = f"can't continue its personal epochs: {add_remedy(error, study)}"
 
             has_failed = own.is_pending and problem not in (STOPPED, WAITS_FOR_HOURS)
             self._report_end(site, own, problem, gives_up=has_failed and is_last_attempt)
@@ -414,7 +414,7 @@ class ProgramRunner:
 
 def _describe_failure(failure: Failure, study: Study, log_path: Path) -> str:
     content = "its output" if failure.exception is None else "the traceback"
-    return f"{add_remedy(str(failure), study)}; {content} is in {log_path}"
+    return f"{add_remedy(failure.to_error(), study)}; {content} is in {log_path}"
 
 
 def _is_script(study: Study) -> bool:

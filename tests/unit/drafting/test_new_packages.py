@@ -223,6 +223,17 @@ def test_check_names_the_command_that_installs_a_missing_module():
     new("src/train.py", "--package", "adapters", *CONFIG)
     assert "study prepare s" in run("check", "s.toml", *CONFIG, status=1)
     assert "study prepare" in run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)
+    assert "--python" in run("simulate", "src/train.py", "--rounds", "1", status=1)
+
+
+@pytest.mark.slow
+def test_error_that_only_quotes_a_missing_module_gets_no_remedy_for_it():
+    make_cluster()
+    write({"src/train.py": "raise ValueError('task.files: ModuleNotFoundError')"})
+    new("src/train.py", "--package", "adapters", *CONFIG)
+    assert "study prepare" not in run("check", "s.toml", *CONFIG, status=1).partition("ValueError: ")[2]
+    assert "--code" not in run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)
+    assert "--python" not in run("simulate", "src/train.py", "--rounds", "1", status=1)
 
 
 @pytest.mark.slow

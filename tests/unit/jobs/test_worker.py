@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import pytest
 
 from appliance.cli.shared.job_terminal import run_job
-from appliance.common.errors import OperatorError
+from appliance.common.errors import MissingPackageError, OperatorError, PinnedFilesError, PrivacyError
 from appliance.jobs import child_process, messages
 from appliance.jobs.connection import Connection
 from appliance.jobs.job import Code, Job
@@ -59,6 +59,15 @@ class ExampleJob(Job[int], frozen=True):
     def ask(self, caller):
         return len(caller.ask("Password?", ["a"], None))
 
+    def lack_package(self, caller):
+        raise MissingPackageError("reason")
+
+    def lack_file(self, caller):
+        raise PinnedFilesError("reason")
+
+    def lack_budget(self, caller):
+        raise PrivacyError("reason")
+
     def leave_process(self, caller):
         return subprocess.Popen(["sleep", "60"], start_new_session=True).pid
 
@@ -96,6 +105,16 @@ def test_crash_keeps_the_earlier_file(run, tmp_path):
     with pytest.raises(OperatorError, match="status 3"):
         run("write_and_crash", tmp_path / "out")
     assert (tmp_path / "out").read_text() == "earlier"
+
+
+@pytest.mark.parametrize(
+    ("action", "expected"),
+    [("lack_package", MissingPackageError), ("lack_file", PinnedFilesError), ("lack_budget", OperatorError)],
+)
+def test_error_keeps_its_type_only_if_commands_have_a_remedy_for_it(run, action, expected):
+    with pytest.raises(OperatorError, match="reason") as raised:
+        run(action)
+    assert raised.type is expected
 
 
 @pytest.mark.parametrize("action", ["return_text", "ask", "write"])

@@ -96,7 +96,9 @@ def test_wait_ends_with_a_printable_warning(monkeypatch, state):
     monkeypatch.setattr(waiting, "SETTLE_S", 0.01)
     status = SimpleNamespace(readiness={"table": ReadinessView(state=state, reason="\x1b[2J")})
 
-    report = waiting.await_readiness(SimpleNamespace(status=lambda _: status), "table")
+    details = SimpleNamespace(study=SimpleNamespace(is_private_script=False))
+
+    report = waiting.await_readiness(SimpleNamespace(status=lambda _: status, study=lambda _: details), "table")
     [warning] = report.warnings
     assert warning.isprintable()
     assert not report.is_ready

@@ -226,7 +226,7 @@ def test_approval_of_a_private_script_warns_only_of_findings(site, monkeypatch, 
     order = DryRunOrder(id="1", study=private_script(bundle), loads_data=loads_data)
     result = trainer_dry_run.check_readiness(order, site.file, site.config, site.file.parent)
     view = ReadinessView(state=result.state, reason=result.reason, warnings=result.warnings)
-    api = SimpleNamespace(status=lambda _: SimpleNamespace(readiness={"loans": view}))
+    api = SimpleNamespace(status=lambda _: SimpleNamespace(readiness={"loans": view}), study=lambda _: order)
 
     warnings = readiness.await_readiness(api, "loans").warnings
     assert len(warnings) == num_warnings
