@@ -22,9 +22,10 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.settings import StrategyName
 from bench import isolation, usage
 from bench.arguments import add_run_options, at_least, positive
 from bench.releases import Release, select_releases
@@ -51,6 +52,7 @@ class Case:
     keep: int | None = None
     compression: str = "float32"
     is_frugal: bool = False
+    strategy: str = "mean"
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,7 @@ def measure(case: Case, release: Release, options: argparse.Namespace, logs: Pat
             case.exchange,
             lambda text: text + retention,
             compression=case.compression,
+            strategy=case.strategy,
             site_options=["--one-layer"] if case.is_frugal else [],
         )
         states = {pid: home / "state" for pid, home in zip(cluster.pids, cluster.homes, strict=True)}
@@ -163,6 +166,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m bench.round_cost", description=__doc__, formatter_class=raw)
     add_run_options(parser, megabytes=100, warm_up=2)
     parser.add_argument("--keep", type=at_least(2), help="models.keep (default: not set)")
+    parser.add_argument("--strategy", choices=get_args(StrategyName), default="mean", help="aggregation.strategy")
     parser.add_argument("--sizes", type=positive, nargs="*", metavar="MB", help=f"model sizes (default: {SIZES_MB})")
     options = parser.parse_args()
     if options.sizes is not None and options.baseline:
@@ -172,7 +176,9 @@ def _parse_arguments() -> argparse.Namespace:
 
 def _run(options: argparse.Namespace) -> bool:
     """Measure each release and print the results; return whether all runs were complete."""
-    case = Case(options.mb, options.nodes, options.exchange, options.keep, options.compression)
+    case = Case(
+        options.mb, options.nodes, options.exchange, options.keep, options.compression, strategy=options.strategy
+    )
     output = asdict(case)
     complete = True
     for key, release in select_releases(options.baseline).items():

@@ -43,11 +43,13 @@ class SyntheticCluster(RealCluster):
         configure: Callable[[str], str] = str,
         rounds: str = "",
         compression: str = "float32",
+        strategy: str = "mean",
         site_options: Sequence[str] = (),
     ) -> None:
         """Create the cluster and start it. ``configure`` edits each ``node.toml``; ``rounds`` has more study keys."""
         study = STUDY.format(exchange=exchange, rounds=rounds) + (SHARED_METRICS if exchange == "sum" else "")
         study += "" if compression == "float32" else f'\n[delivery]\ncompression = "{compression}"\n'
+        study += "" if strategy == "mean" else f'\n[aggregation]\nstrategy = "{strategy}"\n'
         self.create()
         # Another release must find the site's code, but not this checkout's packages next to it.
         code = self._programs.directory / "code"

@@ -287,6 +287,10 @@ BLOCKS: Mapping[str, str] = {
         'With `exchange = "sealed"`, memory grows with the model: a node peaks at {sealed_memory[peak_mb]:,.0f} MB '
         "for a model of 400 MB."
     ),
+    "optimizer_memory": (
+        "So it does with a server optimizer. With `fedadam` and a model of 100 MB, a node peaks at "
+        "{optimizer_memory[peak_mb]:,.0f} MB, and a round takes {optimizer_memory[round_s]:.0f} s."
+    ),
     "scaling": _table(
         ("Nodes", "Seconds per round", "CPU seconds per node and round", "MB per node and round"),
         (

@@ -150,7 +150,7 @@ def _links(output: Any) -> Results:
 
 
 def _peak_memory(output: Any) -> Results:
-    return {"peak_mb": [output["current"]["peak_mb"]]}
+    return {key: [output["current"][key]] for key in ("peak_mb", "round_s")}
 
 
 def _sizes(output: Any) -> Results:
@@ -222,6 +222,9 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "long_link": Benchmark("python -m bench.wan --suite long", _links, opt_in=True),
     "sealed_memory": Benchmark(
         "python -m bench.round_cost --exchange sealed --mb 400 --nodes 3 --warm-up 1 --rounds 1", _peak_memory
+    ),
+    "optimizer_memory": Benchmark(
+        "python -m bench.round_cost --strategy fedadam --mb 100 --nodes 3 --warm-up 1 --rounds 10", _peak_memory
     ),
     "sizes": Benchmark(
         "python -m bench.round_cost --sizes 100 1000 2000 --warm-up 1 --rounds 1 --timeout 7200", _sizes, opt_in=True
