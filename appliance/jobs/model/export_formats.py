@@ -49,10 +49,7 @@ _LOCAL_MODEL_WARNING = (
     "this program includes a local model trained on one site's data alone; it should not leave that site"
 )
 _SCRIPT_MODEL_WARNING = "this model has weights that one site has trained alone; it should not leave that site"
-_COMPLETE_NEEDS_TASK = (
-    "--complete has added nothing, because only the study's program can build its network. If that has frozen "
-    "tensors, build it first, and load this file with load_state_dict(..., strict=False)."
-)
+_COMPLETE_NEEDS_TASK = "--complete has added nothing, because only the study's program can build its network."
 _OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
 _TIED_KEY = "tied"
 
