@@ -160,6 +160,8 @@ def _describe(error: BaseException, advice: str, file: str, line: int) -> Failur
     name = type(error).__name__
     if isinstance(error, SyntaxError) and file:
         text = f"{name}: {error.msg}"  # the full message would repeat the location
+    elif name == "ChildFailedError":  # its message is a table of ranks
+        text = f"{name}: a worker of torchrun has failed, and the program's output has the cause"
     else:
         text = f"{name}: {_without_traceback(str(error))}"
     text = text[: _MAX_TEXT_LENGTH - len(advice)] + advice
