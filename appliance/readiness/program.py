@@ -41,7 +41,7 @@ from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import program
 
-_OWN_WEIGHTS = "this trial used the code's own weights, and not those of the study's initial"
+_OWN_WEIGHTS = "this trial had no access to the study's initial model, and used the code's own weights instead"
 _UNCHANGED_WARNING = (
     "training changed no weight. Check that the optimizer steps the model that the code submits, and that its "
     "learning rate is not 0, as it may be at the start of a warm-up."

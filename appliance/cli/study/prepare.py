@@ -300,14 +300,20 @@ def _find_base_model(config: Config, target: _Target) -> BaseModel | None:
         return None
 
     details = target.details
-    with contextlib.suppress(OperatorError):  # the report then says that the trial used other weights
-        if details is None:
-            from_file = read_initial_model(study, Path(target.argument).parent)
-            return StartCheck.observe(config).base_model(study, from_file)
-        if details.view.proposal:
-            return StartCheck.observe(config).base_model(study, from_file=None)
+    if details is not None and not details.view.proposal:
+        return _find_committed_model(NodeApi(config.state), details)
 
-        api = NodeApi(config.state)
+    try:
+        from_file = read_initial_model(study, Path(target.argument).parent) if details is None else None
+        return StartCheck.observe(config).base_model(study, from_file)
+    except OperatorError as error:  # only the site that starts the study needs the model
+        click.echo(format_warning(f"{error}. Correct that before you start the study."), err=True)
+        return None
+
+
+def _find_committed_model(api: NodeApi, details: StudyDetails) -> BaseModel | None:
+    """Return the initial model of a started study, or the model from which it was made, if this node serves one."""
+    with contextlib.suppress(OperatorError):  # the earlier study may be deleted
         entries = api.lineage(details.view.name)
         if details.source_study is not None:  # a site may not have the initial model before its approval
             entries += api.lineage(details.source_study)
