@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import MissingPackageError, OperatorError
 from appliance.drafting.bundle_selection import select_files
 from appliance.drafting.draft import Draft, PinnedFile
 from appliance.drafting.flower_job import RecordingJob
@@ -40,6 +40,7 @@ from appliance.trainer.flower.plan import (
     scalar_metrics,
     stored_metric_name,
 )
+from appliance.trainer.programs.package_versions import PYTHON_REMEDY
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)
 _PROPORTION = re.compile(r"(.* )?(acc|accuracy|f1|auroc|average precision)( epoch)?", re.IGNORECASE)
@@ -94,7 +95,7 @@ def draft_from_flower(
             runs = execute_job(replace(job, files_dir=files_dir), site, terminal, digest=choices.digest)
         except OperatorError as error:
             omitted = find_omitted([*selection.ignored, *selection.omitted], weights)
-            message = _add_remedy(str(error), folder, omitted)
+            message = _add_remedy(error, folder, omitted)
             error.args = ("; ".join([message, *selection.warnings]),)
             raise
 
@@ -119,8 +120,11 @@ def draft_from_flower(
     return draft
 
 
-def _add_remedy(message: str, folder: Path, omitted: Sequence[str]) -> str:
-    """Return the message of a failed recording, with a remedy if it mentions a key or a file that the app lacks."""
+def _add_remedy(error: OperatorError, folder: Path, omitted: Sequence[str]) -> str:
+    """Return the message of a failed recording, with a remedy if the app lacks a package, a key or a file."""
+    message = str(error)
+    if isinstance(error, MissingPackageError):
+        return f"{message}; {PYTHON_REMEDY}"
     if re.search("KeyError: .(partition-id|num-partitions)", message):
         return (
             f"{message}; a dataset with a path gives the app only data-path. If the app needs further keys, each site "

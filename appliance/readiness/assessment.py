@@ -112,7 +112,8 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
     data = config.data.get(study.task.data)
     packages = find_missing_packages(python, study.task, request.bundle, data, request.libraries)
     if packages.errors:
-        obstacles.append(Obstacle(OperatorError(packages.describe_errors(study)), "missing-software"))
+        text = add_remedy(packages.to_error(study.task), study)
+        obstacles.append(Obstacle(OperatorError(text), "missing-software"))
 
     doubtful = list(packages.warnings)
     if doubtful and study.task.requirements:

@@ -54,7 +54,7 @@ def naming_draft(study: Study, study_file: Path) -> Iterator[None]:
         yield
     except OperatorError as error:
         command = f"study prepare {shlex.quote(str(study_file))}"
-        by_name = rf"study prepare {re.escape(study.name)}(?!\.?[\w/-])"
+        by_name = rf"study prepare (NAME|{re.escape(study.name)})(?!\.?[\w/-])"
         error.args = (re.sub(by_name, lambda _: command, str(error)),)
         raise
 

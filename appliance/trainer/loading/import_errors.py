@@ -21,4 +21,7 @@ def _remedy(module: str) -> str:
         return "run sudo dnf install p2pfl-trainer" if is_packaged_python() else remedy
     if is_packaged_python():
         remedy = "the RPMs lack it, so give the trainer a Python that has it (/etc/sysconfig/p2pfl-trainer)"
-    return f"if the study lists it, run p2pfl-node study prepare NAME. Otherwise, {remedy}"
+    return (
+        "if the study lists it, run p2pfl-node study prepare NAME (simulate needs it in its own Python instead). "
+        f"Otherwise, {remedy}"
+    )

@@ -35,7 +35,7 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
     IMAGE_TASK: "appliance.trainer.images.task:ImageClassification",
 }
-_PREPARE_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
+PREPARE_FILES_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
 _MAX_SHOWN_FILES = 3
 
 
@@ -196,7 +196,7 @@ def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[
     if code_dir is None:
         needed = _format_files(list(task.files))
         if is_preparable:
-            yield f"task.files: this site lacks {needed}; {_PREPARE_REMEDY}"
+            yield f"task.files: this site lacks {needed}; {PREPARE_FILES_REMEDY}"
         elif task.files:
             yield (
                 f"task.files: the study needs {needed}, but their directory is not set: "
@@ -222,9 +222,9 @@ def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[
             has_other_file = True
 
     if missing and is_preparable:
-        yield f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; {_PREPARE_REMEDY}"
+        yield f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; {PREPARE_FILES_REMEDY}"
     elif has_other_file and is_preparable:
-        yield _PREPARE_REMEDY
+        yield PREPARE_FILES_REMEDY
     elif missing:
         yield (
             f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; get the files from the study's "

@@ -7,14 +7,14 @@ import sys
 import msgspec
 from msgspec import Struct
 
+from appliance.common.errors import MissingPackageError, OperatorError
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import Data, TaskSettings
-from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
-from appliance.trainer.programs.package_versions import describe_absent, with_prepare_advice
+from appliance.trainer.programs.package_versions import describe_absent
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -34,12 +34,13 @@ class MissingPackages(Struct, frozen=True):
     versions: dict[str, str] = {}
     can_run: bool = True
 
-    def describe_errors(self, study: Study) -> str:
+    def to_error(self, task: TaskSettings) -> OperatorError:
+        """Return ``errors`` as a MissingPackageError, unless the interpreter fails or has the task's packages."""
         text = f"this site lacks {'; '.join(self.errors)}"
-        lacks_recorded_package = probe.NOT_INSTALLED in self.versions.values()  # such as flwr, which every app needs
-        if self.can_run and (lacks_recorded_package or study.task.packages):
-            return with_prepare_advice(text, study)
-        return text
+        has_recorded_packages = bool(self.versions) and probe.NOT_INSTALLED not in self.versions.values()
+        if self.can_run and (task.packages or not has_recorded_packages):
+            return MissingPackageError(text)
+        return OperatorError(text)
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.

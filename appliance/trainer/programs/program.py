@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import IO
 
 import appliance
-from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
@@ -51,7 +50,7 @@ class Program:
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
         packages = find_missing_packages(site.python, study.task, bundle, site.data)
         if packages.errors:
-            raise OperatorError(packages.describe_errors(study))
+            raise packages.to_error(study.task)
         require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study

@@ -21,6 +21,7 @@ from appliance.study_setup.study_file import load_study
 from tests.unit.drafting.test_new_weights import CONFIG, make_cluster, new, run, write
 from tests.unit.environments.wheels import write_wheel
 
+ALL_CONFIGS = [f"--config=c/node{index}/node.toml" for index in range(3)]
 SCRIPT = """\
 import numpy as np
 from p2pfl_node import Site
@@ -31,14 +32,29 @@ def unused():
 for work in Site().work(first={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 """
+TORCHRUN_SCRIPT = """\
+import os, sys
+
+if "RANK" in os.environ:
+    import absent
+
+import torch.distributed.run
+torch.distributed.run.main(["--standalone", "--local-addr=127.0.0.1", *sys.argv])
+"""
 
 
 @pytest.fixture(autouse=True)
 def _in_project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["p2pfl-node"])  # advice repeats the command's name
     for variable in ("P2PFL_CONFIG", "VIRTUAL_ENV", "CONDA_PREFIX"):
         monkeypatch.delenv(variable, raising=False)
     write({"src/train.py": SCRIPT})
+
+
+def remedies(output):
+    _, _, error = output.rpartition("Error:")
+    return re.findall(r"study prepare \S+|--python|--code", error)
 
 
 def make_environment(name="env"):
@@ -214,6 +230,7 @@ def test_check_names_both_versions_and_only_a_pin_refuses():
     text = Path("s.toml").read_text()
     Path("s.toml").write_text(f'{text}\n[task.packages]\npytest = "<1"\n')
     assert re.search(r"task\.packages.* study prepare s", run("check", "s.toml", *CONFIG, status=1))
+    assert remedies(run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)) == ["--python"]
 
 
 @pytest.mark.slow
@@ -222,8 +239,9 @@ def test_check_names_the_command_that_installs_a_missing_module():
     write({"src/train.py": "import adapters"})
     new("src/train.py", "--package", "adapters", *CONFIG)
     assert "study prepare s" in run("check", "s.toml", *CONFIG, status=1)
-    assert "study prepare" in run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)
-    assert "--python" in run("simulate", "src/train.py", "--rounds", "1", status=1)
+    assert remedies(run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)) == ["--python"]
+    assert remedies(run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)) == ["study prepare s.toml"]
+    assert remedies(run("simulate", "src/train.py", *ALL_CONFIGS, "--rounds", "1", status=1)) == ["--python"]
 
 
 @pytest.mark.slow
@@ -292,7 +310,9 @@ def test_missing_pinned_file_gets_only_the_remedies_of_the_command():
     assert "--code" not in error
     assert "study prune s.toml" in prepare_draft(status=1)
     assert "study prepare s.toml --weights" in run("check", "s.toml", *CONFIG, status=1)
-    assert "--code" in run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)
+    assert remedies(run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)) == ["--code"]
+    error = run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
+    assert remedies(error) == ["study prepare s.toml", "--code"]
 
     digest = short_digest(load_study(Path("s.toml")).digest)
     assert f"--digest {digest}" in run("study", "prepare", "s.toml", "--digest", "0" * 64, *CONFIG, status=1)
@@ -315,6 +335,31 @@ def test_trial_starts_from_the_initial_model_or_says_that_it_does_not(initial, i
 
 
 @pytest.mark.slow
+def test_preparation_of_a_draft_names_an_initial_file_that_is_missing():
+    make_cluster()
+    new("src/train.py", *CONFIG)
+    write({"s.toml": f'initial = "typo.safetensors"\n{Path("s.toml").read_text()}'})
+    assert "typo.safetensors" in prepare_draft()
+
+
+@pytest.mark.slow
 def test_simulated_script_that_lacks_a_module_is_told_the_option():
     write({"src/train.py": "import onlyhere\n"})
     assert "--python" in run("simulate", "src/train.py", "--rounds", "1", status=1)
+
+
+@pytest.mark.slow
+def test_flower_app_in_an_interpreter_without_flower_is_told_the_option():
+    venv.create("bare", symlinks=True)
+    components = '[tool.flwr.app.components]\nserverapp = "app:server"\nclientapp = "app:client"\n'
+    write({"app/pyproject.toml": components, "app/app.py": "import flwr\n"})
+    assert remedies(new("--flower", "app", "--python", "bare/bin/python", status=1)) == ["--python"]
+
+
+@pytest.mark.slow
+def test_failed_worker_of_torchrun_is_reported_in_one_line():
+    write({"src/train.py": TORCHRUN_SCRIPT})
+    output, _, error = run("simulate", "src/train.py", "--rounds", "1", status=1).rpartition("ChildFailedError")
+    assert "No module named 'absent'" in output
+    assert "torchrun" in error
+    assert "\\n" not in error

@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import required_features
 from appliance.trainer.programs.missing_packages import MissingPackages
-from appliance.trainer.programs.package_versions import describe_differences, versions_to_report
+from appliance.trainer.programs.package_versions import add_remedy, describe_differences, versions_to_report
 from appliance.trainer.programs.probe import NOT_INSTALLED, satisfies
 
 VERSIONS = ["0.9", "1", "1.0.0", "1.0rc1", "1.0a2.dev1", "1.0.dev3", "1.0.post1", "1.2", "1.10.3", "2.0", "1!0.5"]
@@ -85,4 +85,4 @@ def test_shared_state_keeps_a_version_that_has_trained_and_a_private_one_has_not
 def test_site_that_lacks_a_recorded_framework_is_told_to_prepare():
     study = Study(name="s", task=TaskSettings("flower", bundle="sha256:" + "a" * 64, requirements={"flwr": "1.0"}))
     missing = MissingPackages(errors=["the package flwr"], versions={"flwr": NOT_INSTALLED})
-    assert "study prepare s" in missing.describe_errors(study)
+    assert "study prepare s" in add_remedy(missing.to_error(study.task), study)
