@@ -16,7 +16,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.base_model import BaseModel, KnownStudy, Producer, find_producer, resolve_reference
 from appliance.study_setup.initial_constraints import validate_origin_constraints
-from appliance.study_setup.initial_schema import validate_initial_schema
+from appliance.study_setup.initial_schema import missing_schema_warning, validate_initial_schema
 from appliance.study_setup.start_rules import (
     ClusterFacts,
     find_membership_error,
@@ -128,6 +128,15 @@ class StartCheck:
     @property
     def _by_name(self) -> dict[StudyName, StudyDetails]:
         return {details.study.name: details for details in self.studies or ()}
+
+
+def base_model_warning(study: Study, base: BaseModel | None) -> str | None:
+    """Return a warning if the study's initial model lacks a schema, or could not be fetched."""
+    if base is not None:
+        return missing_schema_warning(study, base.content, base.origin)
+    if study.initial is not None:
+        return f"{study.initial} was not checked, because the node is not running"
+    return None
 
 
 def find_origin(api: NodeApi, model: Buffer) -> Study | None:

@@ -41,7 +41,7 @@ from appliance.protocol.requirements import study_requirements
 from appliance.protocol.study import Study
 from appliance.readiness.dry_run import DryRunJob
 from appliance.readiness.request import StudyStart
-from appliance.readiness.start import StartCheck
+from appliance.readiness.start import StartCheck, base_model_warning
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.base_model import BaseModel
@@ -305,10 +305,14 @@ def _find_base_model(config: Config, target: _Target) -> BaseModel | None:
 
     try:
         from_file = read_initial_model(study, Path(target.argument).parent) if details is None else None
-        return StartCheck.observe(config).base_model(study, from_file)
+        base = StartCheck.observe(config).base_model(study, from_file)
     except OperatorError as error:  # only the site that starts the study needs the model
         click.echo(format_warning(f"{error}. Correct that before you start the study."), err=True)
         return None
+
+    if warning := base_model_warning(study, base):
+        click.echo(format_warning(warning), err=True)
+    return base
 
 
 def _find_committed_model(api: NodeApi, details: StudyDetails) -> BaseModel | None:
