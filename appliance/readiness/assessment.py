@@ -116,7 +116,7 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
         obstacles.append(Obstacle(OperatorError(text), "missing-software"))
 
     doubtful = list(packages.warnings)
-    if doubtful and study.task.requirements:
+    if doubtful and study.task.requirements and not packages.errors:  # the error has the remedy
         doubtful[-1] = with_prepare_advice(doubtful[-1], study)
     other_versions = describe_differences(study.task, packages.versions)
     return Assessment(obstacles, doubtful_packages=doubtful, other_versions=other_versions)

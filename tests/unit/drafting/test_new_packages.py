@@ -11,12 +11,16 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from appliance.cli.shared.bundles import require_local_bundle
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
+from appliance.config.config import load
 from appliance.drafting.imported_modules import OWN_PACKAGES, find_imports
 from appliance.drafting.requirements_file import read_named_packages
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.requirements import normalize_name
+from appliance.readiness.assessment import assess_readiness
+from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.study_setup.study_file import load_study
 from tests.unit.drafting.test_new_weights import CONFIG, make_cluster, new, run, write
 from tests.unit.environments.wheels import write_wheel
@@ -287,6 +291,7 @@ def test_draft_is_prepared_before_its_start_and_a_harmful_environment_is_removed
     assert "study prune s.toml" in run(*advised, "--wheels", "wheels", *CONFIG, status=1)
     run("check", "s.toml", *CONFIG, status=1)
     assert "study prune" in run("study", "files", *CONFIG)
+    assert "is not simulated" not in run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
     run("study", "prune", "s.toml", *CONFIG)
     run("check", "s.toml", *CONFIG)
 
@@ -331,6 +336,7 @@ def test_trial_starts_from_the_initial_model_or_says_that_it_does_not(initial, i
     report = prepare_draft()
     assert ("loss 41" in report) is is_at_hand
     assert ("own weights" in report) is not is_at_hand
+    assert ("node is not running" in report) is not is_at_hand
     assert "all members get" not in report
 
 
@@ -363,3 +369,25 @@ def test_failed_worker_of_torchrun_is_reported_in_one_line():
     assert "No module named 'absent'" in output
     assert "torchrun" in error
     assert "\\n" not in error
+
+
+def test_simulated_script_of_a_site_with_several_datasets_is_told_to_write_a_study():
+    make_cluster()
+    with Path(CONFIG[-1]).open("a") as config:
+        config.write('\n[data.other]\nsource = "digits"\n')
+    assert "study new" in run("simulate", "src/train.py", *ALL_CONFIGS, status=1)
+
+
+@pytest.mark.slow
+def test_review_advises_preparation_once_for_several_missing_packages():
+    make_cluster()
+    new("src/train.py", "--package", "adapters", *CONFIG)
+    write({"s.toml": f'{Path("s.toml").read_text()}\n[task.packages]\npytest = "<1"\n'})
+    study = load_study(Path("s.toml"))
+    bundle = require_local_bundle(study, Path("s.toml"))
+    config = load(Path(CONFIG[-1]))
+    request = ReadinessRequest(study=study, bundle=bundle, config=config, trainer_dir=Path("t"), start=StudyStart())
+
+    found = assess_readiness(request, Depth.SETTINGS)
+    texts = [*found.doubtful_packages, *(str(obstacle.error) for obstacle in found.obstacles)]
+    assert ["study prepare" in text for text in texts] == [False, True]
