@@ -2,6 +2,9 @@
 
 import errno
 
+PYTHON_REMEDY = "install the package, or name an interpreter that has it with --python"
+PREPARE_FILES_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
+
 
 class ApplianceError(Exception):
     """Base class of all errors that this package raises deliberately."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from appliance.common.errors import MissingPackageError, OperatorError
+from appliance.common.errors import PYTHON_REMEDY, MissingPackageError, OperatorError
 from appliance.drafting.bundle_selection import select_files
 from appliance.drafting.draft import Draft, PinnedFile
 from appliance.drafting.flower_job import RecordingJob
@@ -40,7 +40,6 @@ from appliance.trainer.flower.plan import (
     scalar_metrics,
     stored_metric_name,
 )
-from appliance.trainer.programs.package_versions import PYTHON_REMEDY
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)
 _PROPORTION = re.compile(r"(.* )?(acc|accuracy|f1|auroc|average precision)( epoch)?", re.IGNORECASE)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from appliance.common.errors import MissingPackageError, OperatorError, PinnedFilesError
+from appliance.common.errors import PREPARE_FILES_REMEDY, MissingPackageError, OperatorError, PinnedFilesError
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, STATISTICS_TASK, TaskSettings
 from appliance.study_setup.bundle_files import read_bundle
@@ -35,7 +35,6 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
     IMAGE_TASK: "appliance.trainer.images.task:ImageClassification",
 }
-PREPARE_FILES_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
 _MAX_SHOWN_FILES = 3
 
 

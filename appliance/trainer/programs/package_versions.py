@@ -10,8 +10,6 @@ from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.programs.probe import NOT_INSTALLED, installed_version, satisfies
 
-PYTHON_REMEDY = "install the package, or name an interpreter that has it with --python"
-
 
 def versions_here(task: TaskSettings) -> dict[str, str]:
     """Return this interpreter's version of each recorded package."""
