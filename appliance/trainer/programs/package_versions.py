@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from appliance.common.errors import ApplianceError, MissingPackageError
+from appliance.common.errors import UNLISTED_PACKAGE_REMEDY, ApplianceError, MissingPackageError
 from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, MAX_VERSION_LENGTH, VERSION_PATTERN
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import TaskSettings
@@ -21,7 +21,8 @@ def with_prepare_advice(text: str, study: Study) -> str:
     if not study.task.bundle:
         return text
     if study.task.requirements or study.task.packages:
-        return f"{text}; to install the study's packages, run p2pfl-node study prepare {study.name}"
+        command = f"p2pfl-node study prepare {study.name}"
+        return f"{text}; to install the study's packages, run {command}; {UNLISTED_PACKAGE_REMEDY}"
     return f"{text}; the study lists no packages to install, which its author can add with study new --package"
 
 

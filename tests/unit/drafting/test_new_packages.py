@@ -249,6 +249,20 @@ def test_check_names_the_command_that_installs_a_missing_module():
 
 
 @pytest.mark.slow
+def test_module_that_preparation_does_not_install_is_told_the_option_that_lists_it():
+    make_cluster()
+    write_wheel(Path("wheels"), "listed", "1")
+    write({"src/train.py": "import unlisted"})
+    new("src/train.py", "--package", "listed", *CONFIG)
+
+    prepared = prepare_draft("--wheels", "wheels", status=1)
+    simulated = run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
+    for output in (prepared, simulated):
+        _, _, error = output.rpartition("Error:")
+        assert "study new --package" in error
+
+
+@pytest.mark.slow
 def test_error_that_only_quotes_a_missing_module_gets_no_remedy_for_it():
     make_cluster()
     write({"src/train.py": "raise ValueError('task.files: ModuleNotFoundError')"})
@@ -318,6 +332,7 @@ def test_missing_pinned_file_gets_only_the_remedies_of_the_command():
     assert remedies(run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)) == ["--code"]
     error = run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
     assert remedies(error) == ["study prepare s.toml", "--code"]
+    assert "--config" in error.rpartition("Error:")[2]
 
     digest = short_digest(load_study(Path("s.toml")).digest)
     assert f"--digest {digest}" in run("study", "prepare", "s.toml", "--digest", "0" * 64, *CONFIG, status=1)
