@@ -3,7 +3,9 @@
 import errno
 
 PYTHON_REMEDY = "install the package, or name an interpreter that has it with --python"
-UNLISTED_PACKAGE_REMEDY = "if the study does not list the package, its author must add it with study new --package"
+UNLISTED_PACKAGE_REMEDY = (
+    "if the study does not list the package, its author must add it with study new NAME --from FILE --package PACKAGE"
+)
 PREPARE_FILES_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
 
 

@@ -252,14 +252,18 @@ def test_check_names_the_command_that_installs_a_missing_module():
 def test_module_that_preparation_does_not_install_is_told_the_option_that_lists_it():
     make_cluster()
     write_wheel(Path("wheels"), "listed", "1")
-    write({"src/train.py": "import unlisted"})
+    write_wheel(Path("wheels"), "unlisted", "1")
+    write({"src/train.py": f"import unlisted\nimport listed\n{SCRIPT}"})
     new("src/train.py", "--package", "listed", *CONFIG)
 
     prepared = prepare_draft("--wheels", "wheels", status=1)
     simulated = run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
     for output in (prepared, simulated):
         _, _, error = output.rpartition("Error:")
-        assert "study new --package" in error
+        assert re.findall(r"--from|--package", error) == ["--from", "--package"]
+
+    new("--from", "s.toml", "--package", "unlisted", "--force", *CONFIG)
+    prepare_draft("--wheels", "wheels")
 
 
 @pytest.mark.slow
