@@ -70,7 +70,7 @@ class Cluster(Section, frozen=True):
     name: ClusterName
     members: dict[NodeName, Member]
     join: bool = False
-    protocol: Literal[1, 2, 3, 4, 5, 6, 7] = 1
+    protocol: Literal[1, 2, 3, 4, 5, 6, 7, 8] = 1
     file: Path | None = None
 
     @property

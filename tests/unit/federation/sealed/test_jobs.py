@@ -9,6 +9,7 @@ from typing import Literal
 import numpy as np
 import pytest
 import safetensors.numpy
+from appliance.federation.compat.model_requests import seal_model, seal_model_request
 
 from appliance.aggregation.column_statistics import column_count
 from appliance.aggregation.counts import Counts
@@ -19,7 +20,6 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest
 from appliance.consent.approvals import Approvals
-from appliance.federation.compat.model_requests import seal_model, seal_model_request
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.federation.sealed.actions import UpdateDecrypted

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from appliance.federation.compat import encoding as legacy_encoding
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.norm_limits import allowed_norms, limited_sites
 from appliance.aggregation.serialization import parse, serialize
 from appliance.aggregation.wide_ring import WORD_BYTES
 from appliance.common.ids import compute_digest
-from appliance.federation.compat import encoding as legacy_encoding
 from appliance.federation.secagg.encoding import VectorLayout
 from appliance.federation.secagg.ranges import range_ring
 from appliance.federation.studies.round_plan import RoundPlan

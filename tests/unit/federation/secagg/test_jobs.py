@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from appliance.federation.compat.encoding import read_max_samples
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import ColumnSums, read_statistics
@@ -12,7 +13,6 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import parse, serialize
 from appliance.common.errors import ApplianceError
-from appliance.federation.compat.encoding import read_max_samples
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.masking import Masks
 from appliance.protocol.settings import Aggregation
