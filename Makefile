@@ -286,7 +286,7 @@ setup-system: $(READY)
 
 # Writes the installed versions to constraints.txt, then the lock files of the RPMs, and checks that they have wheels.
 lock: $(FUZZER) $(BIN)/mkdocs $(BIN)/uv
-	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --exclude-editable | sed 's/+cpu$$//'; } > constraints.new
+	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --all --exclude-editable --exclude setuptools --exclude wheel | sed 's/+cpu$$//'; } > constraints.new
 	@mv constraints.new constraints.txt
 	$(BIN)/python packaging/rpm/lock.py
 	$(BIN)/python packaging/rpm/lock.py --python 3.12

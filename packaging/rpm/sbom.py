@@ -36,6 +36,18 @@ UNDECLARED_LIBRARIES = {
     },
     # Its ThirdPartyNotices.txt lists the libraries of all its builds.
     "onnxruntime": {"Abseil": "Apache-2.0", "Eigen": "MPL-2.0", "Protocol Buffers": "BSD-3-Clause"},
+    "pip": {
+        "CacheControl": "Apache-2.0",
+        "certifi": "MPL-2.0",
+        "distlib": "PSF-2.0",
+        "distro": "Apache-2.0",
+        "idna": "BSD-3-Clause",
+        "msgpack": "Apache-2.0",
+        "packaging": "Apache-2.0 OR BSD-2-Clause",
+        "Pygments": "BSD-2-Clause",
+        "requests": "Apache-2.0",
+        "resolvelib": "ISC",
+    },
     "scipy": {
         "OpenBLAS": "BSD-3-Clause AND BSD-3-Clause-Open-MPI",
         "libgfortran": GCC,
