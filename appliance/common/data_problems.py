@@ -54,6 +54,8 @@ def is_failure(problem: ReadinessProblem | None) -> bool:
 class DataError(OperatorError):
     """A site's data does not suit a study. The message may quote the data, so only ``problem`` leaves the site."""
 
-    def __init__(self, message: str, problem: DataProblem = "unreadable-values") -> None:
-        super().__init__(message)
+    kind = "data"
+
+    def __init__(self, cause: str, problem: DataProblem = "unreadable-values", *, remedy: str = "") -> None:
+        super().__init__(cause, remedy=remedy)
         self.problem = problem
