@@ -128,7 +128,7 @@ class Config(Section, frozen=True):
 
     @property
     def max_message_bytes(self) -> int:
-        """The size limit for a mesh message that is pushed. Protocol 1 pushes every message."""
+        """The size limit for a mesh message that is pushed."""
         return self.max_model_bytes or DEFAULT_MESSAGE_BYTES
 
 

@@ -18,7 +18,7 @@ from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.label import Label
 from appliance.drafting.site_differences import code_warnings
 from appliance.drafting.statistics_plan import draft_analyses
-from appliance.drafting.study_text import Target, comment
+from appliance.drafting.study_text import comment
 from appliance.jobs.job import Ask, Caller
 from appliance.tables.value_matching import normalize_value
 
@@ -40,14 +40,14 @@ class DescribedStatisticsJob(DraftJob, frozen=True):
             )
 
         ask = caller.ask if self.asks else None
-        columns = _DescribedColumns(self.sites, self.target, ask)
+        columns = _DescribedColumns(self.sites, ask)
         draft = draft_analyses(self.name, columns, self.choices, self.target)
         return replace(draft, copied={})  # all members can already read the values
 
 
 class _DescribedColumns(AnalysisColumns):
-    def __init__(self, sites: DescribedSites, target: Target, ask: Ask | None) -> None:
-        super().__init__(f"the dataset {sites.dataset}", target, ask)
+    def __init__(self, sites: DescribedSites, ask: Ask | None) -> None:
+        super().__init__(f"the dataset {sites.dataset}", ask)
         self._columns = PooledColumns(sites)
         self.report += sites.report()
         self.warnings += sites.warnings()

@@ -213,8 +213,7 @@ def value_counts(table: Table, file_name: str, *, as_text: bool = False) -> Coun
     normalized = {cell: normalize_value(cell) for cell, _ in by_frequency}
     present = present_values(normalized.values())
     cell_counts = {cell: count for cell, count in by_frequency if normalized[cell] in present}
-    cased = [] if table.mapping.is_legacy else _case_sensitive_cells(cell_counts)
-    normalize = normalizer(cased)
+    normalize = normalizer(_case_sensitive_cells(cell_counts))
 
     spellings = dict[Decimal | str, str]()
     counts = Counter[str]()

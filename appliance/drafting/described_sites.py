@@ -10,7 +10,7 @@ from appliance.sdk.views.datasets import SiteDatasets
 _REASONS = {
     "known": "not published",
     "unreachable": "unreachable",
-    "unsupported": "needs protocol 4",
+    "unsupported": "the cluster's upgrade is not finished",
     "invalid": "invalid answer",
 }
 

@@ -40,7 +40,7 @@ def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
     if entry.endswith(".py"):
         script = pair("script", os.path.normpath(entry), "each site's trainer starts it")
         task = f"{pair('name', SCRIPT_TASK)}\n[task.options]\n{script}"
-        task += render_script_arguments(target)
+        task += render_script_arguments()
         text = render_script(name, task, target)
     else:
         training = Training(epochs=2, batch_size=32)

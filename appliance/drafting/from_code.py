@@ -42,7 +42,7 @@ def draft_from_template(
         task += comment("Remove the key code if the sites' scripts differ.")
         options = pair("script", file.name, "the file with the program")
         if is_bundled:
-            options += render_script_arguments(target)
+            options += render_script_arguments()
     else:
         file, source, task = render_plugin(name, template, code_dir)
         options = _render_options(template, classes)

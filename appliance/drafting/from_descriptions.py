@@ -81,12 +81,12 @@ class DescribedTableJob(DraftJob, frozen=True):
             has_budget=bool(self.sites.with_budget),
         )
         note = comment(f"Drafted from the sites' descriptions, so not checked for {_UNCHECKED}.")
-        report = [*self.sites.report(), *plan.report(self.target)]
+        report = [*self.sites.report(), *plan.report()]
         if label.classes:
             report += pooled.find(label.name).report_undescribed()
         warnings = [
             *self._warnings(label),
-            *plan.warnings(self.target),
+            *plan.warnings(),
             *_type_warnings(pooled, columns),
             *unit_warnings,
         ]

@@ -25,14 +25,12 @@ class ColumnMapping:
     Attributes:
         decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
         sheet: the name of a workbook's sheet; empty for the first sheet.
-        is_legacy: whether to read values as release 0.3 does. A study keeps the reading rules that it started with.
         hides_few: see ``apply_range``.
         id: the study's name for the declared identifier; empty if the site has none, and None if it does not say.
     """
 
     def __init__(self, data: Data | None = None) -> None:
         self.has_dataset = data is not None
-        self.is_legacy = False
         self._optional_columns = frozenset[str]()
         self.hides_few = False
         self._expectations: Mapping[str, Expectation] = {}
@@ -64,12 +62,6 @@ class ColumnMapping:
                 normalize_value(code): str(study_value) for code, study_value in codes.items()
             }
         self._codes = {name: CodeList(codes) for name, codes in self._values_by_code.items()}
-
-    def with_rules(self, *, is_legacy: bool) -> "ColumnMapping":
-        """Return a copy with the reading rules of a study."""
-        result = copy.copy(self)
-        result.is_legacy = is_legacy
-        return result
 
     def with_optional(self, columns: Iterable[str]) -> "ColumnMapping":
         """Return a copy for a study that lets a file lack these columns."""
@@ -136,7 +128,7 @@ class ColumnMapping:
         if key not in self._values_by_code:
             return [None] * len(cells)
 
-        exact = {} if self.is_legacy else self._values_by_spelling[key]
+        exact = self._values_by_spelling[key]
         translated: list[str | None] = [None] * len(cells)
         for index, cell in enumerate(cells):
             code = self._codes[key].find(normalize_value(cell))

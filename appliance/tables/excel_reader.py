@@ -52,7 +52,7 @@ class ExcelFile(TableFile):
         self.rows = rows[header + 1 :]
         self._row_numbers = sheet.row_numbers[header + 1 :]
         # With ``expected``, no row may affect how another is read.
-        self._unmerge(sheet, header, fill_down=expected is None and not mapping.is_legacy)
+        self._unmerge(sheet, header, fill_down=expected is None)
         self.likely_numeric = numeric_positions(texts[header + 1 :])
 
     def _unmerge(self, sheet: Sheet, header: int, *, fill_down: bool) -> None:

@@ -199,7 +199,7 @@ class PrivateColumn(NumericColumn):
             return _Cell()
 
         is_date = bool(date_format) and has_format(text, date_format)
-        is_grade = not self._mapping.is_legacy and re.search(TRAILING_PLUS, text)
+        is_grade = re.search(TRAILING_PLUS, text)
         if not is_date and not is_grade:
             readings, unit = number_readings(text)
             if readings:

@@ -3,7 +3,7 @@
 - ``options`` with ``methods``, ``conditions`` and ``derived``: the schema of ``task.options``.
 - ``option_parsing``: validates the options.
 - ``analysis``: the generator, which runs all methods in the same sums.
-- ``version_1``: the generator of studies that started with version 1.
+- ``version_1``: the generator that recomputes stored results of version 1.
 - ``columns``: a site's rows. ``cohorts`` and ``differencing`` choose each table's rows, before any value is summed.
 - ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``, ``model_tests`` and
   ``subgroups``: the methods, which ``plans`` selects.

@@ -1,6 +1,6 @@
 """Version 1 of ``statistics``, in which all tables share one cohort. Its sums and results must never change.
 
-Studies that start before protocol 3 use this version, and their stored results are recomputed with it.
+It only reads stored data: ``evidence --recompute`` replays the sums of such studies. No site computes it.
 """
 
 from dataclasses import dataclass, replace

@@ -6,8 +6,6 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from appliance.analysis.interface import Analysis
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION
@@ -25,7 +23,10 @@ log = logging.getLogger(__name__)
 
 
 def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERSION) -> Analysis:
-    """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
+    """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError.
+
+    Sites compute only the current version. ``evidence --recompute`` passes the version of a stored result.
+    """
     task_code.verify_requirements(task, code_dir)
     if task_type(task).declares_totals:
         from appliance.analysis.statistics.analysis import statistics  # noqa: PLC0415 - a node needs only its version
@@ -56,20 +57,18 @@ def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERS
     return analysis
 
 
-def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableRows":
+def load_rows(task: TaskSettings, data: Data) -> "TableRows":
     """Read a site's table: only the study's columns if they are known in advance. Raises OperatorError."""
     from appliance.trainer.tabular.analysis_rows import TableRows  # noqa: PLC0415 - imports PyArrow
 
-    is_legacy = version == 1
     if not task_type(task).declares_totals:
-        return TableRows(data, is_legacy=is_legacy)
+        return TableRows(data)
 
-    options = replace(parse_options(task.options), version=version)
+    options = parse_options(task.options)
     columns = [*options.declared_numbers, *options.declared_categories]
     rows = TableRows(
         data,
         columns,
-        is_legacy=is_legacy,
         expect=options.expect,
         labels=options.captions,
         where_only=options.where_only,

@@ -60,7 +60,6 @@ class TableRows:
         data: Data,
         columns: Collection[str] | None = None,
         *,
-        is_legacy: bool = False,
         expect: Mapping[str, Expectation] | None = None,
         labels: Mapping[str, str] | None = None,
         where_only: Collection[str] = (),
@@ -80,8 +79,7 @@ class TableRows:
         self._labels = labels or {}
         self._where_only = where_only
         self._other_codes = other_codes or {}
-        mapping = ColumnMapping(data).with_rules(is_legacy=is_legacy)
-        mapping = mapping.with_expectations(expect or {}, hides_few=True)
+        mapping = ColumnMapping(data).with_expectations(expect or {}, hides_few=True)
         self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
         digests = {table.digest for table in self._tables}
         if len(digests) < len(self._tables):
@@ -456,7 +454,7 @@ class ExactView(_ExactColumns):
     def __init__(self, table: Table, columns: Collection[str], optional: Collection[str]) -> None:
         self._table = table
         self._optional_columns = optional
-        super().__init__(table.file.path, table.mapping.with_rules(is_legacy=False), columns)
+        super().__init__(table.file.path, table.mapping, columns)
 
     def _open(self) -> TableFile:
         return self._table.file
