@@ -7,12 +7,14 @@ personalized models, an analysis, the studies of ``GENERATED``, a running study 
 It also has a description, approved variants, a pending proposal, two changed tables, declared identifiers, validated
 regressions on one row for each person, a decision threshold, and a study that was paused in a round.
 It has a computed last layer, and two studies that were paused between rounds: a tabular network with bins, a schedule
-and server momentum, and a script whose optimizer and scheduler ``federate`` keeps.
+and server momentum, and a script whose optimizer and scheduler ``federate`` keeps. It has a script with local layers,
+scores, personalized models and an approved sweep, and a paused private script.
 Two members got SIGKILL. The keys are for tests only, and the data is synthetic.
 """
 
 import contextlib
 import csv
+import functools
 import json
 import random
 import re
@@ -42,7 +44,7 @@ from tests.compatibility.releases.stored import (
 )
 from tests.end_to_end.process.waiting import until
 
-FIRST_PORT = PORT + 260
+FIRST_PORT = PORT + 300
 """Each release needs 40 ports of its own, because they are committed and the tests run in parallel."""
 
 TRAINING = """privacy = { exchange = "sum", site_metrics = "shared" }
@@ -111,7 +113,8 @@ GENERATED = {
     "private": "--data visits --label died",
     "archived": "--data visits --label died",
     "private-trees": "--data visits --label died --model trees --epsilon 8",
-    "layer": "--data scans --architecture shufflenet_v2_x0_5 --size 32 --weights weights/backbone.safetensors --freeze",
+    "layer": "--data scans --architecture shufflenet_v2_x0_5 --size 32 --weights weights/backbone.safetensors --freeze "
+    "--compute-last-layer",
 }
 """The options of ``study new`` for each study."""
 LAST_ROUNDS = {"trees": 8, "private-trees": 8, "layer": 3}
@@ -121,7 +124,7 @@ PAUSE_WINDOW_S = 8.0
 SCRIPT = """import numpy as np
 from p2pfl_node import Site
 
-for work in Site().work(first={"w": np.zeros(4, np.float32)}):
+for work in Site().work(initial={"w": np.zeros(4, np.float32)}):
     work.submit({"w": np.asarray(work.weights["w"]) + 0.1}, samples=100, metrics={"loss": 1.0})
 """
 FEDERATED_SCRIPT = """import torch
@@ -151,6 +154,48 @@ for epoch in federate(model, evaluate, train_samples=40, val_samples=40, keep=[o
     scheduler.step()
 """
 """Reports the state of its optimizer and scheduler as metrics. Each gradient is 1, so a test can compute that state."""
+PERSONAL_SCRIPT = """import argparse
+
+import torch
+from p2pfl_node import federate
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--lr", type=float)
+arguments = parser.parse_args()
+
+torch.manual_seed(0)
+inputs = torch.randn(200, 3)
+targets = (inputs.sum(1) + torch.randn(200) > 0).long()
+model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=arguments.lr)
+criterion = torch.nn.CrossEntropyLoss()
+
+
+def evaluate():
+    logits = model(inputs).detach()
+    return {"loss": criterion(logits, targets), "logits": logits, "targets": targets}
+
+
+for epoch in federate(
+    model, evaluate, train_samples=200, val_samples=200, epochs=2, personal_epochs=1, local=[torch.nn.BatchNorm1d]
+):
+    model.train()
+    optimizer.zero_grad()
+    criterion(model(inputs), targets).backward()
+    optimizer.step()
+"""
+PRIVATE_SCRIPT = """import torch
+from p2pfl_node import federate, train_private
+
+torch.manual_seed(0)
+inputs = torch.randn(200, 3)
+dataset = torch.utils.data.TensorDataset(inputs, (inputs.sum(1) > 0).long())
+model = torch.nn.Linear(3, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+for epoch in federate(model, train_samples=len(dataset), keep=[optimizer]):
+    train_private(model, optimizer, dataset, torch.nn.functional.cross_entropy, batch_size=50)
+"""
 
 
 def record(home: Path) -> None:
@@ -169,7 +214,9 @@ def record(home: Path) -> None:
         _propose_evaluation(cluster)
         _publish_description(cluster)
         _pause_network(cluster)
+        _run_personal_script(cluster)
         _pause_script(cluster)
+        _pause_private_script(cluster)
         _pause_in_round(cluster)
 
         compressed = 'delivery = { compression = "int8" }'
@@ -245,13 +292,19 @@ def _start(cluster: Consortium, name: str, text: str) -> None:
     _wait(lambda: cluster.run("study", "start", file).returncode == 0, f"{name} is started")
 
 
+def _approve_code(cluster: Consortium, name: str, *options: str, nodes: tuple[NodeName, ...] = NODES) -> None:
+    """A site can approve a study only once it has received the code."""
+    for node in nodes:
+        approve = functools.partial(cluster.run, "study", "approve", name, *options, node=node)
+        until(lambda approve=approve: approve().returncode == 0, f"{node} approves {name}", within_s=TIMEOUT_S)
+
+
 def _run_generated(cluster: Consortium) -> None:
     (cluster.folder / "src").mkdir()
     (cluster.folder / "src/train.py").write_text(SCRIPT)
     for name in GENERATED:
         cluster.call("study", "start", _generate(cluster, name))
-    for node in MEMBERS:
-        cluster.call("study", "approve", "bundled", node=node)
+    _approve_code(cluster, "bundled", nodes=MEMBERS)
     _wait(lambda: _are_finished(cluster), "the generated studies finish")
 
     # The other members archive it.
@@ -271,7 +324,7 @@ def _generate(cluster: Consortium, name: str) -> Path:
 
 def _draft(cluster: Consortium, name: str, options: str, *, last: int) -> Path:
     with contextlib.chdir(cluster.folder):
-        cluster.call("study", "new", name, *options.split(), "--yes")
+        cluster.call("study", "new", name, "--yes", *options.split())
 
     file = cluster.folder / f"{name}.toml"
     text = re.sub(r"(?m)^last = \d+", f"last = {last}", file.read_text())
@@ -314,16 +367,35 @@ def _pause_network(cluster: Consortium) -> None:
     _pause_at_version(cluster, "network", 3)
 
 
-def _pause_script(cluster: Consortium) -> None:
+def _draft_script(cluster: Consortium, name: str, source: str, options: str = "", *, last: int) -> Path:
     """node3 takes no part, because the test restores it from a backup, which lacks what ``federate`` keeps."""
-    (cluster.folder / "loop").mkdir()
-    (cluster.folder / "loop/train.py").write_text(FEDERATED_SCRIPT)
+    (cluster.folder / name).mkdir()
+    (cluster.folder / name / "train.py").write_text(source)
     sites = " ".join(f"--site {node}" for node in NODES)
-    file = _draft(cluster, "federated", f"loop/train.py --data visits {sites}", last=SCRIPT_ROUNDS)
+    return _draft(cluster, name, f"{name}/train.py --data visits {sites} {options}", last=last)
 
+
+def _run_personal_script(cluster: Consortium) -> None:
+    file = _draft_script(cluster, "personal", PERSONAL_SCRIPT, "-- --lr 0.1", last=2)
+    cluster.call("study", "start", file)
+    _approve_code(cluster, "personal", "--variants", "1", "--allow=--lr=0.2")
+    _wait(lambda: cluster.studies()["personal"]["view"]["state"] == "finished", "the script finishes")
+
+    export = "model", "export", "--own", "--study", "personal", "--out", cluster.folder.with_name("own.safetensors")
+    _wait(lambda: cluster.run(*export).returncode == 0, "node1 has its personalized model")
+
+
+def _pause_private_script(cluster: Consortium) -> None:
+    file = _draft_script(cluster, "private-script", PRIVATE_SCRIPT, "--epsilon 8 --batch-size 50", last=SCRIPT_ROUNDS)
     _start_with_interval(cluster, file)
-    for node in NODES:
-        cluster.call("study", "approve", "federated", node=node)
+    _approve_code(cluster, "private-script")
+    _pause_at_version(cluster, "private-script", 2)
+
+
+def _pause_script(cluster: Consortium) -> None:
+    file = _draft_script(cluster, "federated", FEDERATED_SCRIPT, last=SCRIPT_ROUNDS)
+    _start_with_interval(cluster, file)
+    _approve_code(cluster, "federated")
     _pause_at_version(cluster, "federated", 2)
     for node in NODES:
         checkpoints = cluster.folder / node / "state/trainer/checkpoint"

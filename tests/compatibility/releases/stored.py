@@ -192,6 +192,9 @@ class Consortium(Cluster):
             self._export_persons_and_alarm(out)
         if (self.folder / "layer.toml").exists():
             self._export_layer_and_network(out)
+        if (self.folder / "personal.toml").exists():
+            self.call("model", "export", "--own", "--study", "personal", "--out", out / "personal.safetensors")
+            self.call("evidence", "personal", "--out", out / "personal-evidence.json")
 
     def _export_generated(self, out: Path) -> None:
         """Export from the studies that are recorded from 0.4 on."""
