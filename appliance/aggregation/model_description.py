@@ -147,5 +147,5 @@ def role_by_name(name: str) -> TensorRole:
 def unknown_roles_warning(strategy: str) -> str:
     return (
         f"its model does not say which tensors are statistics, so {strategy} may make a variance negative, unless it "
-        "has PyTorch's name running_var; pass statistics= to Site.work, which needs protocol 3 or later"
+        "has PyTorch's name running_var; pass statistics= to Site.work"
     )

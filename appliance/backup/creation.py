@@ -82,7 +82,7 @@ def create_backup(
                 node=config.node,
                 cluster=config.cluster.name,
                 created_at=now,
-                protocol=max(committed_protocol, config.cluster.founding_protocol),
+                protocol=committed_protocol,
                 authorities=authority_digests(config),
                 trainer=place,
                 items=writer.items,

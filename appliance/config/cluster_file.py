@@ -43,8 +43,8 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         is_export: whether a running cluster wrote the file.
         recovery: the number of the disaster recovery that began this history, or 0. It distinguishes two recoveries
             by the same member.
-        protocol: the protocol version with which the founders start; 2 if unset. A running cluster has its current
-            version in its log.
+        protocol: the protocol version of the release that wrote the file, so that an earlier release refuses it.
+            It has no other effect.
     """
 
     format: Literal["p2pfl-node cluster 1"] = "p2pfl-node cluster 1"

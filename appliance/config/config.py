@@ -204,7 +204,6 @@ def _add_cluster_file(content: dict[str, Any], base_dir: Path, path: Path) -> No
     latest = file.latest
     if file.is_export or "members" not in cluster:
         cluster["join"] = node not in latest.voters
-        cluster["protocol"] = file.protocol or 2  # the first version with cluster files
 
     records = {name: record for name, record in latest.anchored_records.items() if name in latest.voters}
     records[node] = member_file.record

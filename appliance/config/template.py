@@ -88,8 +88,6 @@ def _cluster_fields(cluster: Cluster) -> dict[str, Value]:
     fields: dict[str, Value] = {"name": cluster.name}
     if cluster.join:
         fields["join"] = True
-    if cluster.protocol != 1:
-        fields["protocol"] = cluster.protocol
     return fields
 
 

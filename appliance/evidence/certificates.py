@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 class CertificateArchive:
-    """A PEM file that only grows. It is separate from the evidence, whose format release 0.2 must be able to read.
+    """A PEM file that only grows. It is stored beside the evidence.
 
     Attributes:
         certificates: for each certificate (DER), oldest first, whether it belongs to a CA.

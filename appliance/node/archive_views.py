@@ -87,4 +87,4 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         is_archived=True,
         participation=site_participation(state, sites, history) if has_model else {},
     )
-    return with_data(view, state, protocol=1)  # the archive does not say whether the sites could report changes
+    return with_data(view, state)

@@ -63,21 +63,15 @@ class Cluster(Section, frozen=True):
 
     Attributes:
         join: this node joins an existing cluster, and waits until the leader adds it.
-        protocol: the protocol version with which a new cluster starts. A running cluster has its version in its log.
+        protocol: ignored. Stored files have it, and a cluster has its version in its log.
         file: the cluster file, if each member has its own trust anchor. It provides the other keys.
     """
 
     name: ClusterName
     members: dict[NodeName, Member]
     join: bool = False
-    protocol: Literal[1, 2, 3, 4, 5, 6, 7, 8] = 1
+    protocol: AtLeastOne | UnsetType = UNSET
     file: Path | None = None
-
-    @property
-    def founding_protocol(self) -> int:
-        """``protocol`` on a founding node; 1 on a joining node."""
-        return 1 if self.join else self.protocol
-
 
 class Identity(Section, frozen=True):
     """This node's mTLS credentials. The private key must be readable by its owner only."""

@@ -9,7 +9,6 @@ class StrategySpec:
 
     Attributes:
         implementation: its module and class in ``appliance.aggregation.strategies``; see ``create_strategy``.
-        protocol: the first protocol version that has the strategy.
         is_robust: whether it compares single updates to tolerate attackers, which rules out secure aggregation.
         extra_updates: with f attackers, a round needs 2f updates plus this many.
         needs_base: whether a robust strategy needs the round's base model.
@@ -19,7 +18,6 @@ class StrategySpec:
     """
 
     implementation: str
-    protocol: int = 1
     is_robust: bool = False
     extra_updates: int = 1
     needs_base: bool = False

@@ -387,7 +387,7 @@ def _secagg_errors(study: Study, members: int | None, protocol: int) -> Iterator
     strategy = study.aggregation.strategy
     if study.aggregation.spec.is_robust:
         # A later strategy must not change the stored message.
-        names = [name for name, spec in STRATEGIES.items() if not spec.is_robust and spec.protocol == 1]
+        names = [name for name, spec in STRATEGIES.items() if not spec.is_robust]
         alternatives = ", ".join(names[:-1]) + " or " + names[-1]
         yield (
             f"aggregation.strategy: {strategy} compares single updates, and with privacy.exchange = "

@@ -90,14 +90,20 @@ def _format_member(name: NodeName, address: Member, state: str) -> str:
 @member.command()
 @config_option
 def finalize(file: Path) -> None:
-    """Activate this release's protocol after all members are upgraded. This is irreversible.
+    """Commit the upgrade, although it ends the studies that status names. This is irreversible.
 
-    Run it once, on any node. All members must be up, because each one signs the change. Afterwards no member can be
-    downgraded.
+    If it ends no study, the leader commits the upgrade by itself. Run this once, on any node. All members must be up,
+    because each one signs the change. Afterwards no member can be downgraded.
     """
     api = NodeApi(load(file).state)
+    unfinished = {study.name for study in api.active_status().studies if study.state != "finished"}
     api.submit_request(Finalize())
-    click.echo(f"the cluster uses protocol {api.active_status().protocol}")
+
+    status = api.status()
+    click.echo(f"the cluster uses protocol {status.protocol}")
+    for study in status.studies:
+        if study.name in unfinished and study.state == "finished":
+            click.echo(f"{study.name}: {study.text}")
 
 
 @member.command()

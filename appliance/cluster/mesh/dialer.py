@@ -68,10 +68,10 @@ class HandshakeTimeoutError(TimeoutError):
 
 
 class OutdatedReleaseError(RemoteError):
-    """The peer's protocol version is lower than the version that the cluster has committed."""
+    """The peer runs a release before 0.8, or an earlier protocol than the cluster has committed."""
 
     def __init__(self) -> None:
-        super().__init__("runs a release from before the finalized upgrade")
+        super().__init__("runs an earlier release, and must be upgraded")
 
 
 class CertificateExpiredError(ConnectionError):

@@ -257,8 +257,6 @@ class PathProbe:
 
             if status == HTTPStatus.FORBIDDEN:
                 steps["throughput"] = "not measurable until this node is a member"
-            elif status == HTTPStatus.NOT_FOUND:
-                steps["throughput"] = "not measurable: it runs release 0.2"
             elif status != HTTPStatus.OK:
                 report.failure = Failure(f"it answers a probe with HTTP status {status}")
             else:

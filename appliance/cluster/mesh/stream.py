@@ -93,8 +93,6 @@ class FrameReader:
         while len(buffer) >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(buffer)
             if not 0 < length <= MAX_FRAME_BYTES:
-                if buffer.startswith(b"HTTP"):
-                    raise RemoteError("appears to run version 0.1, which is incompatible with this one: upgrade it")
                 raise RemoteError("sent a consensus frame that is empty or too large")
 
             end = _LENGTH.size + length

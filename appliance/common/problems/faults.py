@@ -6,6 +6,7 @@ from appliance.common.problems.cluster import ABSENCES
 KIND_PREFIX = "fault-"
 _TRAINER_LOG_COMMAND = ABSENCES["task"].service_command
 _LIST_COMMAND = "p2pfl-node member list"
+_FINALIZE_COMMAND = "p2pfl-node member finalize"
 _CHECK_PEERS_COMMAND = f"{CHECK_COMMAND} --peers"
 
 
@@ -233,6 +234,28 @@ WRONG_PORT = _fault_with_advice(
     finding="the other members dial port {port}, on which this node does not listen",
     advice="Set network.listen, or run p2pfl-node member update --host {host} --mesh-port {port}; then restart it",
     separator=". ",
+)
+UPGRADE_WAITS = Problem(
+    kind="fault-upgrade",
+    message="{node} trains nothing until all members run this release. Behind or down: {members}.",
+    remedy="Install this release there, and start the node. The leader then commits the upgrade. Remove a member that "
+    "is lost.",
+    line="the upgrade waits for {members}",
+)
+UPGRADE_ENDS_STUDIES = Problem(
+    kind="fault-upgrade",
+    message="{node} trains nothing until the upgrade, which would end {studies}.",
+    remedy="Such a study keeps its models and results. To finish it instead, go back to the earlier release. To end "
+    "it, commit the upgrade.",
+    command=_FINALIZE_COMMAND,
+    line=f"the upgrade would end {{studies}}; to commit it: {_FINALIZE_COMMAND}",
+)
+UPGRADE_IS_DUE = Problem(
+    kind="fault-upgrade",
+    message="{node} trains nothing until the leader has committed the upgrade.",
+    remedy="That takes seconds. If it lasts, ask for the upgrade, which shows the cause.",
+    command=_FINALIZE_COMMAND,
+    line="the leader has not committed the upgrade yet",
 )
 MIGRATION_WAITS = Problem(
     kind="fault-migration",

@@ -160,14 +160,9 @@ class DiscardUpdate:
 
 @dataclass(frozen=True, slots=True)
 class FetchModel:
-    """Fetch a model that this node lacks from its peers. Completes with ``NodeCore.on_model_stored``.
-
-    Attributes:
-        peer: the member that the leader asks under protocol 1. Later protocols pull from all that have the model.
-    """
+    """Fetch a model that this node lacks from its peers. Completes with ``NodeCore.on_model_stored``."""
 
     digest: Digest
-    peer: NodeName | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -218,7 +218,7 @@ class RoundState(RoundParticipation):
 
         epsilon = self.epsilon
         if self.is_unaccounted:
-            # ``MaskedSum`` has no field ``is_unaccounted``. From protocol 3 on, a special epsilon stands for the flag.
+            # ``MaskedSum`` has no field ``is_unaccounted``. A special epsilon stands for the flag.
             epsilon = unaccounted_epsilon(self.plan) or self.epsilon
 
         return masked_sum_entry(

@@ -9,7 +9,7 @@ from appliance.federation.studies.round_plan import RoundPlan
 
 
 class ModelFetcher:
-    """Asks the live peers in turn, with exponential backoff, starting with the node that produced the model."""
+    """Requests the model from the live peers, with exponential backoff."""
 
     def __init__(self, transfer: TransferActivity) -> None:
         """``transfer`` extends the retry intervals, so that a model in transit is not requested again."""
@@ -19,20 +19,17 @@ class ModelFetcher:
     def request_missing(
         self, plan: RoundPlan, stored: Collection[Digest], peers: Collection[NodeName], now: Monotonic
     ) -> list[FetchModel]:
-        """Ask the next peer for the first model that the plan needs and this node lacks, if a request is due."""
+        """Request the first model that the plan needs and this node lacks, if a request is due."""
         missing = [digest for digest in plan.required_models if digest not in stored]
         if not missing or not peers:
             return []
 
-        # A new target resets the backoff, so the model's producer is asked as soon as it is live again.
+        # A new target resets the backoff, so the request is repeated as soon as the model's producer is live again.
         digest = missing[0]
         is_producer_live = plan.producer in peers
         if not self.retry.try_attempt(target=(digest, is_producer_live), now=now):
             return []
-
-        producer_first = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
-        turn = (self.retry.attempts - 1) % len(peers)
-        return [FetchModel(digest=digest, peer=producer_first[turn])]
+        return [FetchModel(digest=digest)]
 
     def is_exhausted(self, peers: Collection[NodeName]) -> bool:
         """Return whether all of these peers have been asked without success."""

@@ -12,7 +12,6 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.common.zero_copy import Buffer
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, ModelLayout
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.site.work_orders import WorkOrder, WorkResult
 
 
@@ -44,7 +43,7 @@ def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Di
             return read_layout(weights)
 
     base_model = open_model(order.base)
-    return update_layout(order.study, base_model, PROTOCOL_VERSION)
+    return update_layout(order.study, base_model)
 
 
 def empty_statistics(order: WorkOrder) -> Counts | ColumnReport:

@@ -35,7 +35,6 @@ from appliance.protocol.messages import (
 )
 from appliance.protocol.model_metadata import TRAINING_ROUND, RoundKind
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.system.files import prepare_directory
 
 
@@ -112,7 +111,6 @@ class SealedAggregatorJobs:
         initial_model: InitialModel,
         *,
         kind: RoundKind = TRAINING_ROUND,
-        protocol: int = PROTOCOL_VERSION,
     ) -> bytes:
         """Start a round with fresh keys, and return the public token key.
 
@@ -129,7 +127,7 @@ class SealedAggregatorJobs:
         self._drop_updates()
         self._base = base
 
-        aggregation = RoundAggregation(study, initial_model, kind, protocol)
+        aggregation = RoundAggregation(study, initial_model, kind)
         self._strategy = aggregation.start(
             open_base=functools.partial(self._models.open_unverified, base),
             read_base=functools.partial(self._read_model, base),

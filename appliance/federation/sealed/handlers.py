@@ -72,7 +72,7 @@ class SealedAggregatorHandler(Handler):
             self._dispatch(self._core.aggregator.on_aggregation_failed(term, round_, str(error), self._clock()))
 
         start = functools.partial(
-            self._jobs.start_round, round_, plan.base, plan.study, plan.initial, kind=plan.kind, protocol=plan.protocol
+            self._jobs.start_round, round_, plan.base, plan.study, plan.initial, kind=plan.kind
         )
         self._executor.run_on_aggregator(start, on_started, on_error)
 

@@ -2,7 +2,7 @@
 
 import functools
 
-from appliance.aggregation.wide_ring import WORD_BYTES, to_words
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
 from appliance.cluster.crypto.envelope.seal import seal_under_key
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest, NodeName, Round
@@ -43,7 +43,7 @@ class SecAggAggregatorHandler(Handler):
         self._shards = shards
 
         self._cohort_id = b""
-        self._shape = VectorShape(size=0)
+        self._shape = VectorShape(size=0, header=WideRing([]))
         self._masked_ranges: dict[NodeName, bytes] = {}
         self._ranges: Ranges | None = None
 

@@ -27,7 +27,7 @@ class Attempt:
         absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
         needs_ranges: whether range agreement precedes masking.
         sent_ranges: members whose inputs to range agreement have arrived.
-        masked: members whose masked updates are ready to be pulled or, in protocol 1, have arrived.
+        masked: members whose masked updates are ready to be pulled.
         confirmed: holders outside the cohort's members that have confirmed their shares.
         missing: for each holder, the members whose shares it reports as missing.
         shards: the latest report of each owner whose shard takes time.
@@ -61,17 +61,13 @@ class Attempt:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all masked updates are summed or have arrived, and all holders have their shares."""
-        if self._unresponsive:
-            return False
-        if self.cohort.owners:
-            return self.is_summed
-        return True
+        """Whether all masked updates are summed, and all holders have their shares."""
+        return self.is_summed and not self._unresponsive
 
     @property
     def is_transferring(self) -> bool:
         """Whether only the transfer of the shards remains, which resumes after an outage."""
-        return bool(self.cohort.owners) and not self._unresponsive
+        return not self._unresponsive
 
     @property
     def _responded(self) -> set[NodeName]:

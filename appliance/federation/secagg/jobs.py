@@ -22,7 +22,7 @@ from appliance.federation.runtime.envelopes import seal_to_leader
 from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
-from appliance.federation.secagg.masked_vector import MaskedInput, MaskedVector, RandomVector
+from appliance.federation.secagg.masked_vector import MaskedVector, RandomVector
 from appliance.federation.secagg.masking import KEY_BYTES, MaskAgreement, Masks
 from appliance.federation.secagg.ranges import range_ring
 from appliance.federation.secagg.shards import VectorShape
@@ -100,7 +100,7 @@ class SecAggJobs:
         masks = agreement.create_range_masks()
         return masks.apply(vector, ring).tobytes()
 
-    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> MaskedInput | Absent:
+    def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> MaskedVector | Absent:
         """Return the pending update with its masks. ``ranges`` is the result of range agreement, if there was any."""
         update = self._pending_update(plan)
         if isinstance(update, Absent):

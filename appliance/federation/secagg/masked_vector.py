@@ -7,7 +7,6 @@ import numpy as np
 from appliance.aggregation.lazy_arrays import LazyArray
 from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, Words
 from appliance.federation.secagg.masking import Masks
-from appliance.system.file_buffer import FileBuffer
 
 
 class MaskedVector:
@@ -16,13 +15,9 @@ class MaskedVector:
     ``vector`` must give the same words on every read, because no mask may cover two values.
     """
 
-    def __init__(self, vector: LazyArray, header: WideRing | None, masks: Masks) -> None:
+    def __init__(self, vector: LazyArray, header: WideRing, masks: Masks) -> None:
         self._size = WORD_BYTES * len(vector)
-        self._header: Words
-        if header is None:
-            self._header = np.zeros(0, np.uint32)
-        else:
-            self._header = masks.apply(vector[0 : header.size], header)
+        self._header = masks.apply(vector[0 : header.size], header)
         self._source: tuple[LazyArray, Masks] | None = vector, masks
 
     def __len__(self) -> int:
@@ -52,10 +47,6 @@ class MaskedVector:
     def discard(self) -> None:
         """Release the keys and the files at once. A cancelled task's traceback can keep this object for long."""
         self._source = None
-
-
-MaskedInput = MaskedVector | FileBuffer
-"""A member's masked update. It is a file only in protocol 1, which pushes it as one message."""
 
 
 @dataclass(frozen=True, slots=True)

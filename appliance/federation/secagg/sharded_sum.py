@@ -13,7 +13,7 @@ from appliance.cluster.mesh.meter import Transfer
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, BufferChain, BufferSlice, hash_buffer
-from appliance.federation.secagg.masked_vector import MaskedInput
+from appliance.federation.secagg.masked_vector import MaskedVector
 from appliance.federation.secagg.shard_statements import ShardSigner
 from appliance.federation.secagg.shards import VectorShape
 from appliance.protocol.secagg_messages import Cohort, ShardDigest, decode_shard_digest
@@ -44,7 +44,7 @@ class ShardedSum:
         self._awaits = awaits
 
         self._loop = asyncio.get_running_loop()
-        self.masked: asyncio.Future[MaskedInput | None] = self._loop.create_future()
+        self.masked: asyncio.Future[MaskedVector | None] = self._loop.create_future()
         self._own_sum: asyncio.Future[Buffer | None] = self._loop.create_future()
         self._shards: asyncio.Future[dict[NodeName, range]] = self._loop.create_future()
 
@@ -80,7 +80,7 @@ class ShardedSum:
 
         Return None if the requested data does not exist, or has been abandoned.
         """
-        owners = self.cohort.owners or ()
+        owners = self.cohort.owners
         if request.kind == "sum":
             if self._node not in owners:
                 return None
@@ -123,7 +123,7 @@ class ShardedSum:
             TransferError: an owner's shard can't be had, or does not match its signed digest.
             StateError: a disk error.
         """
-        shards = shape.shards(self.cohort.owners or ())
+        shards = shape.shards(self.cohort.owners)
         self._shards.set_result(shards)
         masked = await asyncio.shield(self.masked)
 
@@ -248,7 +248,7 @@ class ShardedSum:
 def _parts(shape: VectorShape, shard: range, sources: int) -> Iterator[tuple[slice, WideRing | None]]:
     """Yield the parts of a shard that are added at a time, each with its ring if it has wide integers."""
     header_stop = min(shard.stop, shape.header_bytes)
-    if shape.header is not None and shard.start < header_stop:
+    if shard.start < header_stop:
         ring = shape.header.part(shard.start // WORD_BYTES, header_stop // WORD_BYTES)
         yield slice(shard.start, header_stop), ring
 

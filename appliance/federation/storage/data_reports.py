@@ -14,7 +14,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 
 MAX_STUDIES = 100
 _NOTICES_SUFFIX = "/notices"
-"""A study's notices are stored as a further report, which release 0.7 can read, and never looks up."""
+"""In the stored file, a study's notices are a further report, whose name ends with this."""
 
 _decoder = msgspec.msgpack.Decoder(dict[str, DataReport])
 

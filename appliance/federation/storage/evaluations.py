@@ -40,7 +40,7 @@ class EvaluationStore:
     the final model is not evaluated again.
 
     Attributes:
-        residuals: the residuals of regression models. They have their own file, which release 0.2 ignores.
+        residuals: the residuals of regression models. They are stored in their own file.
     """
 
     _MAGIC = b"p2pfl-node judgements 1\n"

@@ -79,7 +79,7 @@ class _WeightStore(ModelStore):
 class UpdateStore:
     """Durably stores at most one pending update for each study. The directory is created if missing. Raises StateError.
 
-    A record takes the first free name of ``update``, ``update.1`` and so on. Release 0.5 knows only the first.
+    A record takes the first free name of ``update``, ``update.1`` and so on.
 
     Attributes:
         weights: the store to which the trainer's weights are written, before ``save`` makes them a pending update.
@@ -110,7 +110,7 @@ class UpdateStore:
         records = self._read_records()
         updates = []
         for path, record in records.items():
-            if path != _find_path(records, record.update.study):  # release 0.5 has trained since
+            if path != _find_path(records, record.update.study):  # stored before a downgrade to release 0.5
                 remove_durably(path)
             elif isinstance(weights := self._open_weights(path, record), Absent):
                 log.warning("%s", weights.reason)

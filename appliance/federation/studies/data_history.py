@@ -37,7 +37,7 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         restarted_at: the number of trained rounds at the latest restart of model selection.
         frequent_restarts: the number of consecutive restarts that were at most ``rounds.patience`` rounds apart.
         is_incomplete: whether the study began before protocol 4, when sites could not report.
-        evaluates_all_rows: whether a classifier's study began with protocol 7, so that no site limits a person's rows.
+        evaluates_all_rows: whether no site has limited a person's rows in a classifier's metrics, as before protocol 7.
         rows_per_person: the largest ``DataState.rows_per_person`` so far, which holds for every model's metrics.
     """
 

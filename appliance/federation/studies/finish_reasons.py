@@ -4,20 +4,20 @@ These texts are part of the replicated state, so they must stay byte for byte, a
 """
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
-from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import GlobalModel
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
 _NOT_EVALUATED = "; its last model could not be evaluated"
 
 
-def finish_reason(state: StudyState, evaluation: GlobalModel, plan: RoundPlan, stop_reason: str) -> str:
+def finish_reason(state: StudyState, evaluation: GlobalModel, stop_reason: str, protocol: int) -> str:
     """Return the ``state_reason`` of a study that ends with this final evaluation."""
     if state.study.is_evaluation_only:
         return _summarize_evaluation(state, evaluation)
 
     is_evaluated = evaluation.updates > 0 or evaluation.judged is not None
-    if plan.has_protocol_2_rules and not is_evaluated:
+    if protocol >= EXACT_ROUNDS_VERSION and not is_evaluated:
         return stop_reason + _NOT_EVALUATED
     return stop_reason
 

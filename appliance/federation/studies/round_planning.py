@@ -8,7 +8,7 @@ from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import FINAL_EVALUATION, MaskedSum
 
 
-def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None, protocol: int) -> RoundPlan:
+def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None) -> RoundPlan:
     """Return the plan for a study's next round.
 
     Args:
@@ -54,7 +54,6 @@ def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None
         refused=refused,
         known_metrics=known_metrics,
         first_cohort=first_cohort,
-        protocol=protocol,
         vote=vote,
         recent_reports=state.progress.sites.recent,
         untrained_versions=state.untrained_versions,

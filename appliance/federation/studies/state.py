@@ -107,7 +107,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
             statistics round.
         failures: the number of invalid sums and automatic rollbacks since the best model.
         sites: the sites' reports, if the study shares site metrics.
-        predates_upgrade: whether the study committed a model under protocol 1.
+        predates_upgrade: whether the study committed a model under protocol 1. Only stored snapshots need it.
         is_resumed: whether an operator resumed this trial study, and it has not committed a model since.
         origin: where the initial model came from. It is recorded only if the study starts under protocol 3, and has
             ``initial`` or a privacy budget.
@@ -317,7 +317,7 @@ class StudyState:
 
     @property
     def limits_rows_per_person(self) -> bool:
-        """Whether a site with an ``id`` evaluates only some of each person's rows, as it does before protocol 7."""
+        """Whether stored metrics may describe only some of each person's rows, as they did before protocol 7."""
         if not self.initial.classes or self.initial.is_multi_label or self.study.privacy.epsilon is not None:
             return False
         return self.study.task.may_know_persons(self.initial.task) and not self.progress.data.evaluates_all_rows
@@ -329,15 +329,21 @@ class StudyState:
         data = self.progress.data.with_report(
             site, reported, base=base, round_=round_, study_round=self.trained_rounds + 1
         )
-        sites = self.progress.sites
+        self.progress = replace(self.progress, data=data)
 
         has_metrics = self.lineage.last_evaluated is not None
         if has_metrics and not reported.has_validation_set_of(previous):
-            data = data.with_validation_change(base)
-            sites = sites.after_validation_change(site)
-            self.lineage = self.lineage.with_outdated_metrics()
+            self.restart_selection([site])
 
-        self.progress = replace(self.progress, data=data, sites=sites)
+    def restart_selection(self, changed_sites: Iterable[NodeName]) -> None:
+        """Compare no later model with the earlier ones, because the validation rows of these sites have changed."""
+        history = self.progress.sites
+        for site in changed_sites:
+            history = history.after_validation_change(site)
+        data = self.progress.data.with_validation_change(self.lineage.models[-1].version)
+
+        self.progress = replace(self.progress, data=data, sites=history)
+        self.lineage = self.lineage.with_outdated_metrics()
 
     def update_analysis(self, **changes: object) -> None:
         """Replace the named fields of ``progress.analysis``."""

@@ -1,4 +1,4 @@
-"""Bounds the replicated state under protocol 2, by thinning lineages.
+"""Bounds the replicated state, by thinning lineages.
 
 Nodes compare their snapshots, so nothing here depends on a node's configuration. A study's *retention limit* is the
 largest value of ``models.keep``, ``models.hourly`` and ``models.daily`` that its lineage supports. It starts at the
@@ -53,19 +53,10 @@ def _effective_limit(state: StudyState) -> int:
     return min(state.retention_limit, len(state.lineage.models))
 
 
-def describe_unmet_retention(state: StudyState, policy: Models, *, is_thinned: bool) -> str:
+def describe_unmet_retention(state: StudyState, policy: Models) -> str:
     """Return a note if a study's lineage can't support a node's retention policy; otherwise an empty string."""
     name = state.study.name
     limit = state.retention_limit
-
-    if not is_thinned:
-        is_far_from_limit = len(state.lineage.models) < lineage.RETAINED_ENTRIES // 2
-        if is_far_from_limit or state.state == "finished":
-            return ""
-        return (
-            f"Protocol 1 keeps only the last {lineage.RETAINED_ENTRIES:,} versions of {name}, and deletes older "
-            "models, even the best one. To keep them, run p2pfl-node member finalize."
-        )
 
     settings = {"models.keep": policy.keep, "models.hourly": policy.hourly, "models.daily": policy.daily}
     unmet_keys = [key for key, value in settings.items() if value > limit]

@@ -11,7 +11,7 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.context import Context, Observations
 from appliance.federation.validation.membership import validate_membership
 from appliance.federation.validation.models import validate_masked_sum, validate_model
-from appliance.federation.validation.requests import validate_request, validate_upgrade
+from appliance.federation.validation.requests import validate_request, validate_upgrade, wait_for_upgrade
 from appliance.federation.validation.verdicts import InvalidEntryError, UnverifiedEntryError, require
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum
@@ -79,8 +79,8 @@ def _validate_entry(entry: Entry, context: Context) -> None:
         return
 
     decoded = decode_entry_payload(entry.data) if entry.kind == "data" else None
-    if not isinstance(decoded, ProtocolUpgrade):
-        require(not context.awaits_protocol, "the protocol must be committed first")
+    if isinstance(decoded, MaskedSum | GlobalModel):
+        wait_for_upgrade(context)
 
     match decoded:
         case ProtocolUpgrade():

@@ -21,7 +21,6 @@ from appliance.protocol.data_descriptions import (
     decode_descriptions,
     encode_descriptions,
 )
-from appliance.protocol.versioning import is_supported
 from appliance.sdk.views.datasets import DescriptionState, SiteDatasets
 
 RETRY_INTERVAL_S = 4.0
@@ -70,9 +69,8 @@ class DescriptionHandler(Handler):
             self._executor.spawn(self._run(query))
         await query.done.wait()
 
-        state: DescriptionState = "unreachable" if self._is_supported(query) else "unsupported"
         for peer in self._other_members():
-            unknown = SiteDatasets(site=peer, state=state)
+            unknown = SiteDatasets(site=peer, state="unreachable")
             sites.append(query.answers.get(peer, unknown))
         return sorted(sites, key=lambda site: site.site)
 
@@ -80,15 +78,11 @@ class DescriptionHandler(Handler):
         """Return the other members. The mesh's peers also include members that have just been removed."""
         return set(self._consensus.status().membership.names) - {self._core.node}
 
-    def _is_supported(self, query: _Query) -> bool:
-        return is_supported(DescriptionsRequest(id=query.id), self._mesh.protocol_version)
-
     async def _run(self, query: _Query) -> None:
         try:
             await asyncio.sleep(max(0.0, self._next_query_at - self._clock()))
             self._next_query_at = self._clock() + MIN_QUERY_INTERVAL_S
-            if self._is_supported(query):
-                await self._request_answers(query)
+            await self._request_answers(query)
         finally:
             query.done.set()
             if self._query is query:

@@ -13,7 +13,6 @@ from appliance.federation.validation.membership import may_remove
 from appliance.node.handlers.entry_validation import ValidationHandler
 from appliance.node.handlers.member_checks import check_addition, members_view
 from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
-from appliance.node.status.peer_reports import PeerVersions
 from appliance.protocol.messages import ForwardedRequest
 from appliance.protocol.model_metadata import MAX_WALL_TIME
 from appliance.protocol.operator_requests import (
@@ -31,7 +30,6 @@ from appliance.protocol.operator_requests import (
 from appliance.protocol.settings import Cluster
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.study_validation import find_study_error, find_unknown_site_error
-from appliance.protocol.versioning import PROTOCOL_VERSION
 
 POLL_INTERVAL_S = 0.05
 ROLLBACK_WAIT_S = 20.0
@@ -53,14 +51,12 @@ class RequestProcessor(Handler):
         cluster: Cluster,
         *,
         wall_clock: WallClock,
-        peer_versions: PeerVersions,
         validation: ValidationHandler,
         upgrade: ProtocolUpgradeHandler,
     ) -> None:
         super().__init__(context)
         self._cluster = cluster
         self._wall_clock = wall_clock
-        self._peer_versions = peer_versions
         self._validation = validation
         self._upgrade = upgrade
         self._removal_lock = asyncio.Lock()
@@ -68,15 +64,8 @@ class RequestProcessor(Handler):
     async def execute(self, sender: NodeName, message: ForwardedRequest) -> str | None:
         """Execute a request. Return the rejection reason, "" once it is committed, or None if the outcome is unknown.
 
-        A previous leader may have executed it already. In a new cluster, it waits until the protocol version is
-        committed. Raises OperatorError.
+        A previous leader may have executed it already. Raises OperatorError.
         """
-        result = await self._wait_until(lambda: not self._upgrade.is_bootstrapping)
-        if result is None:
-            return None
-        return await self._execute(sender, message)
-
-    async def _execute(self, sender: NodeName, message: ForwardedRequest) -> str | None:
         id_ = message.id
         request = message.request
         is_new = id_ not in self._core.studies.results
@@ -84,7 +73,7 @@ class RequestProcessor(Handler):
             return await self._execute_signed(sender, id_, request, is_new=is_new)
 
         if is_new:
-            self._peer_versions.check(request)  # check again: the sender may know less about the other members
+            await self._upgrade.wait_until_allowed(request)
 
         consensus = self._consensus
         match request:
@@ -115,7 +104,7 @@ class RequestProcessor(Handler):
 
         change = request.change
         if is_new:
-            self._peer_versions.check(change)
+            await self._upgrade.wait_until_allowed(change)
 
         match change:
             case AddMember():
@@ -180,11 +169,11 @@ class RequestProcessor(Handler):
         return display_text(result) if result else result
 
     async def _finalize(self) -> str | None:
-        if self._core.studies.protocol < PROTOCOL_VERSION:
+        if self._core.studies.awaits_upgrade:
             is_proposed = await self._upgrade.finalize()
             if not is_proposed:
                 return None
-        return await self._wait_until(lambda: self._core.studies.protocol >= PROTOCOL_VERSION)
+        return await self._wait_until(lambda: not self._core.studies.awaits_upgrade)
 
     def _check_addition(self, request: AddMember) -> bool:
         """Return whether the node still has to be added. Raises OperatorError if it can't be."""

@@ -31,7 +31,7 @@ def build_work_order(
     schedule_round = 0
     if kind == TRAINING_ROUND:
         study_round = state.trained_rounds + 1
-        schedule_round = studies.schedule_round(state)
+        schedule_round = study_round
         if not trains:
             order_kind = FINAL_EVALUATION
 
@@ -55,6 +55,4 @@ def build_work_order(
         keeps_cohort=keeps_cohort(studies.by_name, state) or UNSET,
         has_trained=may_have_trained(state, site),
         variant_of=UNSET if original is None else original.digest,
-        protocol=studies.protocol,
-        limits_rows_per_person=state.limits_rows_per_person or UNSET,
     )

@@ -145,7 +145,7 @@ class ServerAppHandler(Handler):
 
         # Drop the outcomes of deleted studies.
         outcomes = {study_id: record for study_id, record in self._outcomes.items() if study_id in states}
-        outcomes[outcome.id] = (replace(outcome, may_pause=UNSET), is_paused)  # release 0.4 can't read that field
+        outcomes[outcome.id] = (outcome, is_paused)
         await asyncio.to_thread(write_checksummed, self._path, _MAGIC, msgspec.msgpack.encode(outcomes))
         self._outcomes = outcomes
 

@@ -12,7 +12,7 @@ from appliance.common.problems import studies as table
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.problem_views import report
 from appliance.node.status.study_findings import pause_problems
-from appliance.node.status.study_progress import (
+from appliance.node.status.study_progress import (UPGRADE_PHRASE, 
     StudyContext,
     base_view,
     describe_missing,
@@ -59,6 +59,8 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
         phase = state.state
         problems = tuple(pause_problems(state, table.ANALYSIS_PAUSED))
         wait = _Wait(phrase=f"{phase}: {state.state_reason}", problems=problems)
+    elif core.studies.awaits_upgrade:
+        wait = _Wait(UPGRADE_PHRASE)
     elif needed > len(names):
         wait = _Wait(f"waiting for more sites: it needs {needed}, but the cluster has {len(names)}")
     elif missing_approvals := core.scheduler.missing_approvals(state):

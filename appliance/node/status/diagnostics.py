@@ -122,7 +122,8 @@ def _find_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemV
     yield from _path_problems(status)
     yield from _fault_problems(status, faults)
     yield from _relay_problems(status)
-    if has_quorum(status):  # without a quorum no site participates, which is already reported above
+    # Without a quorum or before the upgrade, no site participates, which is already reported above.
+    if has_quorum(status) and "upgrade" not in status.fault_areas:
         yield from study_problems(status)
         yield from _site_problems(status)
         yield from approval_problems(status)

@@ -185,6 +185,8 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
 
     Being idle is not a problem: an operator has stopped the training, or has not started a study yet.
     """
+    if "upgrade" in status.fault_areas:
+        return "The upgrade is not committed yet.", "This node trains nothing until then."
     if not status.studies:
         if status.is_beginning:  # the cluster is starting its first study
             return None

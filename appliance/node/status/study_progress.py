@@ -24,6 +24,7 @@ SITE_WIDE_REASONS: tuple[SiteAbsence, ...] = (
     "restoring",
 )
 """The absences from one study's round that apply to every other study too."""
+UPGRADE_PHRASE = "waiting for the upgrade"
 
 
 class StudyContext(NamedTuple):
@@ -33,7 +34,7 @@ class StudyContext(NamedTuple):
         current: the study whose turn it is.
         sites: each member's state in the round of the current study.
         queue: the approved open studies that wait for their turn to train, in the scheduler's order.
-        conflicts: what prevents turns with the studies in ``queue``; None if the cluster's protocol has no turns.
+        conflicts: what prevents turns with the studies in ``queue``.
     """
 
     core: NodeCore
@@ -41,7 +42,7 @@ class StudyContext(NamedTuple):
     current: StudyState | None
     sites: dict[NodeName, SiteView]
     queue: list[StudyState]
-    conflicts: TurnConflicts | None
+    conflicts: TurnConflicts
     origins: Mapping[StudyName, Origin]
     stalls: Mapping[StudyName, StallView]
     slow_rounds: Mapping[StudyName, SlowRoundView | None]
@@ -183,7 +184,7 @@ def find_conflict(context: StudyContext, state: StudyState) -> tuple[StudyState,
     """Return the study with which ``state`` can't take turns, and the phrase that says why; None if there is none."""
     core = context.core
     is_in_round = state is context.current and core.participant.round_announcement is not None
-    if context.conflicts is None or is_in_round:
+    if is_in_round:
         return None
     conflict = context.conflicts.find(state)
     if conflict is None:

@@ -8,7 +8,6 @@ import { card, command, note, pending } from "./widgets.js";
 const STATE_TEXTS = {
   known: "Nothing published",
   unreachable: "Unknown, because the site is unreachable",
-  unsupported: "Unknown until the cluster's upgrade is finalized",
   invalid: "Unknown, because the answer is invalid",
 };
 /** Peers choose the number of columns, and a larger table would block the page. */

@@ -44,9 +44,6 @@ function noClassResultsReason(details) {
       "so there are no results by class and no ROC curve."
     );
   }
-  if (store.status.protocol < 2) {
-    return ["Results by class and the ROC curve are recorded after ", h("code", {}, "p2pfl-node member finalize"), "."];
-  }
   if (details.classes.length > MAX_REPORTED_CLASSES) {
     return `Results by class are recorded for up to ${MAX_REPORTED_CLASSES} classes.`;
   }

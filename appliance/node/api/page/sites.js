@@ -38,16 +38,15 @@ function noSiteResultsReason({ privacy }) {
   if (privacy.site_metrics === "shared") return "No site has reported its results for the best model.";
   if (store.report) return "This study shares only pooled metrics.";
 
-  const sentence = [
+  return [
     "This study shares only pooled metrics. To see each site's, start a study with ",
     h("code", {}, 'exchange = "sum"'),
     " and ",
     h("code", {}, 'site_metrics = "shared"'),
     " under ",
     h("code", {}, "[privacy]"),
+    ".",
   ];
-  if (store.status.protocol < 2) sentence.push(", after ", h("code", {}, "p2pfl-node member finalize"));
-  return [...sentence, "."];
 }
 
 /** Return the warnings about a site as one text, which is "" if there are none. */

@@ -111,7 +111,6 @@ function partLegend(parts, means) {
 }
 
 function unrecordedReason() {
-  if (store.status.protocol < 2) return "The parts of a round are recorded after p2pfl-node member finalize.";
   return "A round is not broken down if its leader changed, or if it preceded the upgrade.";
 }
 

@@ -1,0 +1,91 @@
+"""What a cluster may commit while it awaits the upgrade to protocol 8, and what the upgrade does to its studies.
+
+The upgrade's effects and texts enter the replicated state, so they must stay byte for byte.
+"""
+
+from msgspec.structs import replace
+
+from appliance.analysis.versions import analysis_fingerprint
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.model_metadata import STATISTICS_ROUND
+from appliance.protocol.operator_requests import (
+    AcceptAnchors,
+    AddMember,
+    AdmitMember,
+    Change,
+    Demote,
+    EnableBft,
+    Finalize,
+    Promote,
+    RemoveMember,
+    Request,
+    SetApproval,
+    SetStudyState,
+    UpdateMember,
+)
+
+_ANALYSIS_VERSION = 4
+"""The version of the analyses that protocol 8 continues."""
+_ClusterRequest = (
+    AcceptAnchors | AddMember | AdmitMember | Demote | EnableBft | Finalize | Promote | RemoveMember | UpdateMember
+)
+
+
+def is_allowed_before_upgrade(request: Request | Change) -> bool:
+    """Return whether a request changes only the members or their certificates, or refuses, pauses or stops a study."""
+    match request:
+        case SetApproval():
+            return not request.approves
+        case SetStudyState():
+            return request.to in ("pause", "stop")
+        case _:
+            return isinstance(request, _ClusterRequest)
+
+
+def find_obstacle(state: StudyState) -> str:
+    """Return why a study can't continue under protocol 8; otherwise an empty string."""
+    study = state.study
+    if not study.kind.has_model:
+        if state.initial.task == analysis_fingerprint(study.task, _ANALYSIS_VERSION):
+            return ""
+        return "its sums follow the rules of release 0.5 or earlier"
+
+    if _searches_quantiles(state) and _lacks_statistics(state):
+        return "it needs the private column statistics of release 0.4 or earlier"
+    return ""
+
+
+def _searches_quantiles(state: StudyState) -> bool:
+    """Return whether the built-in trainer would have to report private column sums, instead of noisy counts."""
+    initial = state.initial
+    if state.study.privacy.epsilon is None or state.study.task.is_served_by_program(initial.task):
+        return False
+    return bool(initial.columns) and not initial.has_column_counts
+
+
+def _lacks_statistics(state: StudyState) -> bool:
+    if state.lineage.head is None:
+        return state.has_statistics_round
+    return state.next_round_kind == STATISTICS_ROUND
+
+
+def upgrade_study(state: StudyState) -> None:
+    """End an unfinished study that can't continue, or else put it under the rules of protocol 8."""
+    if obstacle := find_obstacle(state):
+        reason = f"the upgrade to protocol 8 ended it, because {obstacle}; start it again under another name"
+        if state.study.kind.has_model:
+            state.state = "finished"
+            state.state_reason = reason
+        else:
+            state.fail_analysis(reason)
+    elif state.limits_rows_per_person:
+        _evaluate_all_rows(state)
+
+
+def _evaluate_all_rows(state: StudyState) -> None:
+    """Lift the limit on each person's validation rows. The log does not show at which sites the limit has acted."""
+    if state.lineage.last_evaluated is None:
+        data = replace(state.progress.data, evaluates_all_rows=True)
+        state.progress = replace(state.progress, data=data)
+    else:  # the earlier metrics may be biased, so the study keeps that warning
+        state.restart_selection(state.approvals)
