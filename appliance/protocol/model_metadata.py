@@ -223,7 +223,7 @@ class SiteReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
 SiteReports = Annotated[dict[NodeName, SiteReport], Meta(max_length=1000)]
 EXACT_ENCODING: Final = 2
-"""Identifies the secure aggregation encoding of protocol 2 (``appliance.federation.secagg.encoding``)."""
+"""Identifies the secure aggregation encoding (``appliance.federation.secagg.encoding``)."""
 
 
 class RoundTimes(Struct, frozen=True, forbid_unknown_fields=True):

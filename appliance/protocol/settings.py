@@ -73,6 +73,7 @@ class Cluster(Section, frozen=True):
     protocol: AtLeastOne | UnsetType = UNSET
     file: Path | None = None
 
+
 class Identity(Section, frozen=True):
     """This node's mTLS credentials. The private key must be readable by its owner only."""
 

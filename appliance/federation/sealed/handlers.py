@@ -71,9 +71,7 @@ class SealedAggregatorHandler(Handler):
             check_model_lost(plan.base, self._core, self._models)
             self._dispatch(self._core.aggregator.on_aggregation_failed(term, round_, str(error), self._clock()))
 
-        start = functools.partial(
-            self._jobs.start_round, round_, plan.base, plan.study, plan.initial, kind=plan.kind
-        )
+        start = functools.partial(self._jobs.start_round, round_, plan.base, plan.study, plan.initial, kind=plan.kind)
         self._executor.run_on_aggregator(start, on_started, on_error)
 
     def _sign_token(self, member: NodeName, blinded: bytes) -> None:

@@ -7,7 +7,6 @@ largest value that the settings allow, and is lowered only while all studies tog
 
 from collections.abc import Callable, Collection
 
-from appliance.federation.studies import lineage
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Models
 

@@ -21,7 +21,7 @@ from appliance.protocol.data_descriptions import (
     decode_descriptions,
     encode_descriptions,
 )
-from appliance.sdk.views.datasets import DescriptionState, SiteDatasets
+from appliance.sdk.views.datasets import SiteDatasets
 
 RETRY_INTERVAL_S = 4.0
 MAX_ATTEMPTS = 3

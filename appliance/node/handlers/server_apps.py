@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import NodeName, start_id

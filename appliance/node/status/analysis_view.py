@@ -12,7 +12,8 @@ from appliance.common.problems import studies as table
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.problem_views import report
 from appliance.node.status.study_findings import pause_problems
-from appliance.node.status.study_progress import (UPGRADE_PHRASE, 
+from appliance.node.status.study_progress import (
+    UPGRADE_PHRASE,
     StudyContext,
     base_view,
     describe_missing,

@@ -13,20 +13,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import format_names
-from appliance.common.errors import OperatorError
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, NodeName
 from appliance.common.problems.faults import RUNNING_TWICE
-from appliance.federation.rounds.core import NodeCore
 from appliance.federation.runtime.executor import Executor
 from appliance.federation.runtime.service_interfaces import Mesh
 from appliance.node.status.formatting import SECONDS_PER_DAY
 from appliance.protocol.messages import NodeReport
-from appliance.protocol.operator_requests import Change, Finalize, Request
 from appliance.protocol.settings import Member
-from appliance.protocol.study import Study
-from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.status import DiskView, NodeView
 from appliance.site.client import INSTALLED_STATE_DIR
@@ -148,5 +142,3 @@ def check_duplicate_identities(mesh: Mesh, executor: Executor) -> None:
     names = " and ".join(duplicates)
     are = "is" if len(duplicates) == 1 else "are"
     executor.faults.report(Fault(RUNNING_TWICE, nodes=names, are=are))
-
-

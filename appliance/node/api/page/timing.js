@@ -110,9 +110,7 @@ function partLegend(parts, means) {
   return legend(entries);
 }
 
-function unrecordedReason() {
-  return "A round is not broken down if its leader changed, or if it preceded the upgrade.";
-}
+const UNRECORDED_REASON = "A round is not broken down if its leader changed, or if it preceded the upgrade.";
 
 export function timingCard(study, points) {
   const rounds = memo(`rounds ${study.name}`, [points], () => points.filter((point) => point.study_round));
@@ -135,6 +133,6 @@ export function timingCard(study, points) {
     { id: "timing", title: "Time per round", subtitle },
     chart({ x, y, xTitle, kind: "medium", attributes }, marks, selected && rule(x, selected.round, "cursor")),
     partLegend(parts, means),
-    hasUnrecordedTime && note(unrecordedReason()),
+    hasUnrecordedTime && note(UNRECORDED_REASON),
   );
 }
