@@ -75,15 +75,12 @@ class ProgramModel:
         ordered = {name: weights[name] for name in self._tensor_order if name in weights}
         return ordered | weights  # the tensors that ``initial`` lacks come last
 
-    def initial_model(
-        self, base: Content, weights: Mapping[str, Any] | None = None, *, may_tie: bool = True
-    ) -> Content:
+    def initial_model(self, base: Content, weights: Mapping[str, Any] | None = None) -> Content:
         """Return a study's initial model.
 
         Args:
             base: the model that the study's key ``initial`` names; empty if the study starts from untrained weights.
             weights: the untrained weights. They default to the constructor's ``initial``.
-            may_tie: whether all sites can load a model that has each tied tensor once.
         """
         declared = self.declared
         untrained = self._initial_weights
@@ -95,8 +92,7 @@ class ProgramModel:
             ties = find_tied({name: weights[name] for name in declared.tensors})
 
         try:
-            if may_tie:
-                declared = declared.without_tied(_read_ties(base) if base else ties)
+            declared = declared.without_tied(_read_ties(base) if base else ties)
             arrays, metadata = declared.initial_tensors(untrained, memoryview(base) if base else None, self._metadata)
         except RemoteError as error:
             remedy = self._explain_local_tensors(base)
@@ -138,7 +134,7 @@ class ProgramModel:
         if statistics:
             warnings.append(
                 f"it treats the statistic {statistics[0]} as a parameter, because the site that started it did not "
-                "declare that one, or the cluster was not on protocol 3"
+                "declare that one"
             )
         elif lacks_roles and strategy in SERVER_OPTIMIZERS:
             warnings.append(unknown_roles_warning(strategy))

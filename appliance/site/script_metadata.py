@@ -13,7 +13,7 @@ from appliance.aggregation.serialization import Metadata
 from appliance.common.errors import OperatorError, RemoteError
 
 SCRIPT_EPOCHS_KEY = "script_epochs"
-"""The script's own number of epochs, or 0. Release 0.7 records only this key."""
+"""The script's own number of epochs, or 0. Models that release 0.7 stored have only this key."""
 _SCRIPT_KEY = "script"
 _FORMAT = "p2pfl script 1"
 

@@ -17,7 +17,7 @@ from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
 from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
-from appliance.site.work import Result, Work, may_tie, send_result
+from appliance.site.work import Result, Work, send_result
 from appliance.system.steps import StepReporter
 
 HEARTBEAT_S = 5.0
@@ -72,7 +72,7 @@ class WorkIterator:
 
     def _initial_model(self, work: Work) -> Content:
         base = self._orders.node.download(work.base) if work.base else b""
-        return self._model.initial_model(base, may_tie=may_tie(work.order))
+        return self._model.initial_model(base)
 
     def _check_base(self, work: Work) -> None:
         """Verify that the work's base model, if it has one, belongs to this program, and log any warnings."""
@@ -168,7 +168,7 @@ class WorkLoop:
             if order["kind"] == INITIAL_MODEL:
                 if not self.model.has_initial_weights:
                     return base
-                return self.model.initial_model(base, may_tie=may_tie(order))
+                return self.model.initial_model(base)
 
             warnings = self.model.check(base, order["study"])
             for warning in warnings:
@@ -383,6 +383,6 @@ class _InitialEvaluation(_LoopWork):
 def _format_order(order: Mapping[str, Any]) -> str:
     """Return the study and the round of a work order, for the log."""
     text = f"study {order['study']['name']}"
-    if study_round := order.get("study_round"):
+    if study_round := order["study_round"]:
         text += f", round {study_round}"
     return text

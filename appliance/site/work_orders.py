@@ -109,7 +109,7 @@ class WorkOrder(Struct, frozen=True):
             is open.
         is_multi_label: whether a sample may belong to any number of the classes.
         study_round: the number of the study's training round, from 1; 0 outside the training rounds.
-        schedule_round: the round number for learning rate schedules and random seeds; 0 selects ``round``.
+        schedule_round: equals ``study_round``. The site API documents both.
         is_validation_only: whether this site only evaluates the study's models (``rounds.validation_only``).
         started_at: the leader's wall time when the study was started. It tells apart two starts of the same file.
         min_updates: the fewest updates with which the round can close.
@@ -124,7 +124,7 @@ class WorkOrder(Struct, frozen=True):
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
-        protocol: the cluster's protocol version.
+        protocol: always this release's protocol version. The site API documents it.
         limits_rows_per_person: set if ``StudyState.limits_rows_per_person`` holds. A node of 0.7 never sets it.
     """
 

@@ -21,7 +21,7 @@ from appliance.system.own_files import find_own_files
 _MAGIC = b"p2pfl-node kept state 1\n"
 _FILE_PREFIX = "round-"
 _NAMED_KEY = "named"
-"""The named objects' states are stored among those of the generators, where release 0.7 ignores them."""
+"""The named objects' states are stored among those of the generators. A state that release 0.7 stored has none."""
 
 
 class KeptObjects:

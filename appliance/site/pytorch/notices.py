@@ -38,7 +38,7 @@ class Notices:
 
         if self._texts:
             body = json.dumps({"notices": self._texts}).encode()
-            with contextlib.suppress(OperatorError, RoundOverError):  # a node of release 0.7 lacks this route
+            with contextlib.suppress(OperatorError, RoundOverError):  # the next work sends them again
                 site.ask("PUT", f"/v1/work/{work.number}/notices", body)
 
 

@@ -78,7 +78,7 @@ class TrainerRounds:
         *,
         has_validation_set: bool,
     ) -> None:
-        """``trainer_objects`` are kept like those of ``keep``. They are those of release 0.7, in its order."""
+        """``trainer_objects`` are kept like those of ``keep``. Stored states depend on their order."""
         arguments = dataclasses.replace(self._arguments, keep=[*trainer_objects, *self._arguments.keep])
         if not has_validation_set:
             if arguments.val_samples:

@@ -65,7 +65,7 @@ class GroupSides(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Details(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The part of a record that release 0.4 ignores. It drops the part when it trains, so the part is never outdated.
+    """The sides and the revision of a record. Records that release 0.4 stored lack this part.
 
     Attributes:
         untrained: ``RowSides.untrained``, with the same kind of keys as ``Record.training``.

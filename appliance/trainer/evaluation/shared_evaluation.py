@@ -19,7 +19,6 @@ class SharedEvaluation:
 
     Attributes:
         persons: describes the persons of these samples.
-        is_limited: whether the samples are only some of each person's rows; see ``row_limit``.
     """
 
     def __init__(self, evaluator: Evaluator, task: Task, min_samples: int, *, share_subset: bool) -> None:
@@ -34,22 +33,13 @@ class SharedEvaluation:
         self._min_samples = min_samples
         self._share_subset = share_subset
         self._has_persons = find_persons(task.held_out) is not None
-        self.is_limited = False
         self._select(candidates=None)
 
     def set_row_limit(self, *, is_limited: bool) -> None:
-        if is_limited != self.is_limited:
-            self.is_limited = is_limited
-            self._select(candidates=None)
+        """Temporary."""
 
     def _select(self, candidates: Indices | None) -> None:
-        selected = select_shared(
-            self._task,
-            self._min_samples,
-            rounds_count=self._share_subset,
-            candidates=candidates,
-            is_limited=self.is_limited,
-        )
+        selected = select_shared(self._task, self._min_samples, rounds_count=self._share_subset, candidates=candidates)
         self.indices = torch.from_numpy(selected)
         self.persons: SharedPersons = count_persons(self._task, selected)
 

@@ -7,33 +7,26 @@ from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
 from appliance.aggregation.shared_persons import SharedPersons, count_class_persons, count_most_rows
 from appliance.trainer.datasets.rearrangement import Indices, find_persons
 from appliance.trainer.evaluation.loaded_samples import find_classes
-from appliance.trainer.evaluation.row_limit import limit_rows
 from appliance.trainer.task import Task
 
 
-def select_shared(
-    task: Task, minimum: int, *, rounds_count: bool, candidates: Indices | None = None, is_limited: bool = False
-) -> Indices:
+def select_shared(task: Task, minimum: int, *, rounds_count: bool, candidates: Indices | None = None) -> Indices:
     """Return sorted indices into the validation set; none if they would describe fewer than ``minimum`` persons.
 
     Args:
         rounds_count: round the number of samples down (``aggregation.count_rounding``).
         candidates: the samples that can be evaluated; None for all.
-        is_limited: apply ``row_limit``.
     """
     if candidates is None:
         candidates = np.arange(min(len(task.held_out), MAX_EVALUATED_SAMPLES))
 
-    def rounded(indices: Indices) -> Indices:
-        return indices[subset_indices(len(indices))] if rounds_count else indices
+    selected = candidates
+    if rounds_count:
+        selected = candidates[subset_indices(len(candidates))]
 
     persons = find_persons(task.held_out)
-    selected = rounded(candidates)
     if persons is None:
         return selected if len(selected) >= minimum else selected[:0]
-
-    if is_limited:
-        selected = limit_rows(task, persons, candidates, rounded, rounds_count=rounds_count)
     return selected if len(np.unique(persons[selected])) >= minimum else selected[:0]
 
 

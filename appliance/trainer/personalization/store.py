@@ -88,9 +88,9 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
 
 class _Checks(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The fields of a record that release 0.2 can't read, and a copy of the ensemble weights that 0.2 never changes.
+    """The second file of a record. A stored model without one is of release 0.2, and counts as outdated.
 
-    These fields have their own file, so that a node can be downgraded.
+    Release 0.8 reads the same two files, so both are still written.
     """
 
     model: Digest | None

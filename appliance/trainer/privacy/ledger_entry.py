@@ -16,8 +16,7 @@ NO_ROUND = -1
 """The ``last_round`` of an account that is open, but has released nothing."""
 _LAST_ROUND_KEY = "last round"
 _STABLE_SPENT_KEY = "spent since each row is dealt out for itself"
-"""The key under which ``LedgerEntry.answers`` stores ``stable_spent``. It is on disk, so never change it. A new field
-would not work, because version 0.1 rejects unknown fields, whereas it preserves all keys of ``answers``."""
+"""The key under which ``LedgerEntry.answers`` stores ``stable_spent``. It is on disk, so never change it."""
 
 
 class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):

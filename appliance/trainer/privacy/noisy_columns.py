@@ -33,7 +33,7 @@ def private_column_counts(
     bounded = empty.bounded
     if bounds is not None:
         columns = columns[:-1]
-        bounded = estimate_bounded(table[:, -1], bounds, plan, rng, fraction=COLUMNS_FRACTION / 2)
+        bounded = _estimate_bounded(table[:, -1], bounds, plan, rng, fraction=COLUMNS_FRACTION / 2)
 
     sigma = _count_sigma(len(columns), plan, has_bounds=bounds is not None)
     counts = np.zeros_like(empty.counts)
@@ -62,7 +62,7 @@ def _count_sigma(columns: int, plan: PrivacyPlan, *, has_bounds: bool) -> float:
     return plan.sigma_for(fraction) * math.sqrt(columns)
 
 
-def estimate_bounded(
+def _estimate_bounded(
     values: NDArray[np.floating], bounds: tuple[float, float], plan: PrivacyPlan, rng: SecureRandom, fraction: float
 ) -> ColumnSums:
     """Estimate mean and standard deviation from noisy sums of the values and their squares, each of sensitivity 1."""
@@ -86,7 +86,7 @@ def estimate_bounded(
 
     mean = middle + half_width * scaled_mean
     std = half_width * math.sqrt(scaled_variance)
-    return synthetic_sums(
+    return _synthetic_sums(
         mean=np.array([mean], np.float64),
         std=np.array([std], np.float64),
         value_counts=np.array([plan.rows], np.float64),
@@ -94,7 +94,7 @@ def estimate_bounded(
     )
 
 
-def synthetic_sums(
+def _synthetic_sums(
     mean: NDArray[np.float64], std: NDArray[np.float64], value_counts: NDArray[np.float64], plan: PrivacyPlan
 ) -> ColumnSums:
     """Return the ``ColumnSums`` that a table would have with these means, standard deviations and value counts."""

@@ -86,7 +86,8 @@ class AnalysisSession:
         """``directory`` is the trainer's state directory. Raises OperatorError.
 
         ``watch`` rejects files that change while they are read. After a change, the caller needs a new session.
-        ``has_earlier_approval`` tells whether the operator approved a study with release 0.4 or earlier.
+        ``has_earlier_approval`` tells whether the operator approved a study with release 0.4 or earlier. Such
+        a stored approval covers only the sums that its review listed.
         """
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")

@@ -13,7 +13,7 @@ from appliance.system.files import prepare_directory
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 
 REVISIONS_DIR = "analyses/data-revisions"
-"""Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
+"""Relative to the trainer's state directory. Stored files have this path, although they belong to no analysis."""
 _MAGIC = b"p2pfl-node data revision 1\n"
 
 

@@ -84,7 +84,7 @@ class DryRunProcess:
         return self._child is not None
 
     def _fetch_orders(self) -> list[DryRunOrder] | None:
-        """Return the node's orders; None if it does not respond, or is of release 0.4."""
+        """Return the node's orders; None if it does not respond."""
         try:
             with Site(self._setup.socket, REQUEST_TIMEOUT_S) as site:
                 return _orders_decoder.decode(site.ask("GET", "/v1/dry-runs"))

@@ -61,10 +61,7 @@ class LoadedData:
         if self._task_files is not None:
             warnings += self._task_files.check()
 
-        evaluation = self._trainer.evaluation
-        persons = evaluation.persons
-        if evaluation.is_limited:
-            return replace(self._loaded_report, warnings=warnings, rows_per_person=persons.max_rows)
+        persons = self._trainer.evaluation.persons
         return persons.add_to(replace(self._loaded_report, warnings=warnings))
 
     @functools.cached_property

@@ -14,7 +14,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory
 
 SENT_RESULTS_DIR = "analyses/sent-results"
-"""Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
+"""Relative to the trainer's state directory. Stored files have this path, although they belong to no analysis."""
 MAX_ROUNDS = 10_000
 _MAGIC = b"p2pfl-node sent results 1\n"
 _KEY_BYTES = 8

@@ -21,7 +21,7 @@ from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, read_if_exists, state_errors, write_atomically
 
 VARIANTS_DIR = "analyses/variants"
-"""Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
+"""Relative to the trainer's state directory. Stored files have this path, although they belong to no analysis."""
 
 
 class TrainerApprovals:

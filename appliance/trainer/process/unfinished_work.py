@@ -25,14 +25,10 @@ from appliance.trainer.programs.study_state import info_decoder
 from appliance.trainer.training.checkpoint import CheckpointHeader, CheckpointStore, TrainingId
 
 _FILE_NAME = "(study|private)-[0-9a-f]{64}"
-_RESULT_ORIGIN = compute_digest(b"private result")
-"""The ``TrainingId.origin`` of a file that holds a ``StoredResult``."""
-_LARGE_RESULT_ORIGIN = compute_digest(b"large result")
-"""The origin of a file that holds a record's length, that ``StoredResult`` without its weights, and then the weights.
-
-Release 0.6 takes it for the checkpoint of another run, so it is used only for weights that exceed a MessagePack field.
-"""
-_MAX_FIELD_BYTES = 2**32 - 1
+_RESULT_ORIGIN = compute_digest(b"large result")
+"""The ``TrainingId.origin`` of a file with a record's length, a ``StoredResult`` without weights, and the weights."""
+_INLINE_RESULT_ORIGIN = compute_digest(b"private result")
+"""The origin of a file that holds a whole ``StoredResult``, as releases up to 0.8 stored it. It is only read."""
 _LENGTH_BYTES = 4
 
 log = logging.getLogger(__name__)
@@ -62,32 +58,24 @@ _result_decoder = msgspec.msgpack.Decoder(StoredResult)
 
 def open_store(directory: Path, study: Study) -> CheckpointStore:
     """Return a study's store. Raises StateError."""
-    prefix = "study" if study.privacy.epsilon is None else "private"  # release 0.5 reads the latter
+    prefix = "study" if study.privacy.epsilon is None else "private"  # stored files have these names
     hex_digest = study.digest.removeprefix("sha256:")
     return CheckpointStore(directory, f"{prefix}-{hex_digest}")
 
 
 def training_id(order: WorkOrder, origin: Digest) -> TrainingId:
     """Identify a run by its study's own round: the cluster's number changes if another study runs in between."""
-    round_ = order.schedule_round
-    if order.kind == TRAINING_ROUND and not round_:  # the node is of release 0.2
-        round_ = order.round
-    return TrainingId(round=round_, base=order.base or "", origin=origin)
+    return TrainingId(round=order.study_round, base=order.base or "", origin=origin)
 
 
 def save_result(store: CheckpointStore, order: WorkOrder, result: StoredResult) -> None:
     """Replace the checkpoint with the round's result. A failure does not stop the work."""
-    if len(result.weights) <= _MAX_FIELD_BYTES:
-        origin = _RESULT_ORIGIN
-        parts = [msgspec.msgpack.encode(result)]
-    else:
-        origin = _LARGE_RESULT_ORIGIN
-        record = msgspec.msgpack.encode(replace(result, weights=b""))
-        parts = [len(record).to_bytes(_LENGTH_BYTES, "little"), record, result.weights]
+    record = msgspec.msgpack.encode(replace(result, weights=b""))  # a MessagePack field holds less than 4 GiB
+    length = len(record).to_bytes(_LENGTH_BYTES, "little")
 
-    header = CheckpointHeader(training=training_id(order, origin), epoch=0, batches=0)
+    header = CheckpointHeader(training=training_id(order, _RESULT_ORIGIN), epoch=0, batches=0)
     try:
-        store.save(header, *parts)
+        store.save(header, length, record, result.weights)
     except StateError as error:
         log.warning("can't store the result, so this round may have to be trained again: %s", error)
 
@@ -98,16 +86,16 @@ def load_result(store: CheckpointStore, order: WorkOrder) -> StoredResult | None
     if isinstance(checkpoint, Absent):
         return None
 
-    if checkpoint.header.training == training_id(order, _RESULT_ORIGIN):
+    if checkpoint.header.training == training_id(order, _INLINE_RESULT_ORIGIN):
         result = _result_decoder.decode(checkpoint.tensors)
-    elif checkpoint.header.training == training_id(order, _LARGE_RESULT_ORIGIN):
-        result = _decode_large_result(memoryview(checkpoint.tensors))
+    elif checkpoint.header.training == training_id(order, _RESULT_ORIGIN):
+        result = _decode_result(memoryview(checkpoint.tensors))
     else:
         return None
     return result if result.kind == order.kind else None
 
 
-def _decode_large_result(content: memoryview) -> StoredResult:
+def _decode_result(content: memoryview) -> StoredResult:
     record_end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
     record = _result_decoder.decode(content[_LENGTH_BYTES:record_end])
     return replace(record, weights=bytes(content[record_end:]))

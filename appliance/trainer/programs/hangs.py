@@ -153,5 +153,5 @@ class HangWatch:
 
 
 def _send(site: Site, work: int, route: str, report: msgspec.Struct) -> None:
-    with contextlib.suppress(OperatorError):  # the work has ended, or the node is down or of release 0.7
+    with contextlib.suppress(OperatorError):  # the work has ended, or the node is down
         site.ask("PUT", f"/v1/work/{work}/{route}", msgspec.json.encode(report))

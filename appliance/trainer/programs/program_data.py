@@ -108,7 +108,7 @@ class ProgramData:
         if began_at < self._next_check_at:
             return
 
-        # A file may have just vanished, node.toml may be unusable, or the node is down or of release 0.4.
+        # A file may have just vanished, node.toml may be unusable, or the node is down.
         with contextlib.suppress(OperatorError, OSError):
             site.ask("PUT", f"/v1/programs/{self._study.digest}/data", msgspec.json.encode(self.check()))
 

@@ -349,7 +349,7 @@ class ProgramRunner:
                     with self._server_apps_lock:
                         if not self._has_handed_over.is_set():
                             self._poll_server_apps(site)
-                except ApplianceError as error:  # such as a node that is down, or of release 0.3
+                except ApplianceError as error:  # such as a node that is down
                     log.debug("can't follow the Flower studies: %s", error)
 
     def _poll_server_apps(self, site: Site) -> None:
