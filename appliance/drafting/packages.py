@@ -17,7 +17,7 @@ from appliance.protocol.requirements import (
     recorded_requirements,
 )
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.programs.probe import satisfies
+from appliance.trainer.programs.versions import satisfies
 
 _REQUIREMENTS_TABLE = re.compile(r"(?m)^\[task\.requirements\].*\n(?:(?![ \t]*\[).*\n?)*")
 _FOLLOWS_TORCH = ("torchaudio",)

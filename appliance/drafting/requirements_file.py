@@ -1,39 +1,30 @@
 """Reads the requirements of ``--package`` and ``--requirements``, which are in pip's format."""
 
-import ast
 import codecs
-import platform
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from packaging.specifiers import Specifier
+from packaging.version import Version
+
 from appliance.common.errors import OperatorError
 from appliance.drafting.imported_modules import OWN_PACKAGES
 from appliance.protocol.requirements import PYTORCH_PART, Requirement, normalize_name, parse_requirement
-from appliance.trainer.programs.probe import satisfies
+from packaging import requirements as pep508
 
 _COMMENT = re.compile(r"(^|\s)#.*")
 _HASH = re.compile(r"\s--hash[=\s]\s*\S+")
-_PARTS = re.compile(r"([\w.-]+)\s*(\[[^]]*\])?\s*\(?(.*?)\)?", re.DOTALL)
-_LOCAL_VERSION = re.compile(r"(?<=\d)\+[\w.]+")
+_INCLUDE = re.compile(r"""(-r|--requirement|-c|--constraint)[=\s]*(["']?)(.+)\2""")
 _SITE_OPTION = re.compile(
-    r"(-[efi]|--(editable|(extra-)?index-url|find-links|trusted-host|no-index|pre|prefer-binary|(no|only)-binary))\b"
+    r"-[efi]|--(editable|(extra-)?index-url|find-links|trusted-host|no-index|pre|prefer-binary|(no|only)-binary"
+    r"|require-hashes|use-feature)\b"
 )
 _FILE_SUFFIXES = (".whl", ".zip", ".tar.gz", ".txt")
-_PLATFORM = {
-    "os_name": "posix",
-    "sys_platform": "linux",
-    "platform_system": "Linux",
-    "platform_machine": platform.machine(),
-    "implementation_name": "cpython",
-    "platform_python_implementation": "CPython",
-    "python_version": ".".join(platform.python_version_tuple()[:2]),
-    "python_full_version": platform.python_version(),
-}
-"""What markers are compared with. All sites run Linux."""
-_RELATIONS = {ast.Eq: "==", ast.NotEq: "!=", ast.Lt: "<", ast.LtE: "<=", ast.Gt: ">", ast.GtE: ">="}
-_MARKER_ERROR = "its marker is not supported; remove the part from the semicolon on"
+_LINUX = {"os_name": "posix", "sys_platform": "linux", "platform_system": "Linux"}
+"""All sites run Linux. The other variables of a marker have this interpreter's values."""
+_LOCATION_ERROR = "a study can't have a URL or a path; name a package of an index, such as peft==0.22.0"
 
 
 @dataclass(slots=True)
@@ -53,6 +44,13 @@ class NamedPackages:
     runs_program: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Line:
+    text: str
+    place: str
+    is_constraint: bool
+
+
 def is_own_package(name: str) -> bool:
     return name in OWN_PACKAGES or PYTORCH_PART.fullmatch(name) is not None
 
@@ -67,19 +65,42 @@ def _is_left_to_sites(name: str, *, has_version: bool, runs_program: bool) -> bo
 def read_named_packages(packages: Sequence[str], files: Sequence[Path], *, runs_program: bool = False) -> NamedPackages:
     """Read the files, and then ``packages``, which replace the files' versions. Raises OperatorError."""
     named = NamedPackages(runs_program=runs_program)
+    constraints = NamedPackages(runs_program=runs_program)
     for file in files:
-        for number, line in _read_lines(file):
-            place = f"{file}, line {number}"
-            if _SITE_OPTION.match(line):
-                named.options.append(place)
+        for line in _read_with_includes(file):
+            if _SITE_OPTION.match(line.text):
+                named.options.append(line.place)
+            elif line.is_constraint:
+                _add(constraints, line.text, line.place)
             else:
-                _add(named, line, place)
+                _add(named, line.text, line.place)
+    for name in sorted(constraints.requirements.keys() & named.requirements.keys()):
+        _add(named, constraints.requirements[name].text, "--requirements")
 
     given = NamedPackages(own=named.own, excluded=named.excluded, runs_program=runs_program)
     for text in packages:
         _add(given, text, "--package")
     named.requirements |= given.requirements
     return named
+
+
+def _read_with_includes(file: Path, parents: Sequence[Path] = (), *, is_constraint: bool = False) -> Iterator[_Line]:
+    """Yield the lines of a file, and of the files that it names with -r or -c. ``parents`` have included it."""
+    parents = [*parents, file.resolve()]
+    for number, text in _read_lines(file):
+        place = f"{file}, line {number}"
+        include = _INCLUDE.fullmatch(text)
+        if include is None:
+            yield _Line(text=text, place=place, is_constraint=is_constraint)
+            continue
+
+        option, _, name = include.groups()
+        if "://" in name:
+            raise OperatorError(f"{place}: a URL is not fetched; download that file, and name its path")
+        included = file.parent / name
+        if included.resolve() in parents:
+            raise OperatorError(f"{place}: {included} includes itself; remove this line")
+        yield from _read_with_includes(included, parents, is_constraint=option in ("-c", "--constraint"))
 
 
 def _read_lines(file: Path) -> Iterator[tuple[int, str]]:
@@ -113,34 +134,50 @@ def _add(named: NamedPackages, line: str, place: str) -> None:
 
 
 def _add_requirement(named: NamedPackages, line: str) -> None:
-    text, _, marker = line.partition(";")
-    if text.startswith(("-r", "--requirement")):
-        raise ValueError("-r is not followed; remove it, and repeat --requirements for each file")
-    if re.search(r"(^|\s)-", text):
-        raise ValueError("a study can't have pip's options, because each site chooses its own index; remove the option")
-
-    parts = _PARTS.fullmatch(text.strip())
-    has_location = re.search(r"[/@:\\]", text) is not None
-    if parts is not None:
-        has_version = bool(parts[3]) and not has_location
-        if _is_left_to_sites(normalize_name(parts[1]), has_version=has_version, runs_program=named.runs_program):
-            named.own.append(normalize_name(parts[1]))
-            return
-    if parts is None or has_location or parts[1].endswith(_FILE_SUFFIXES):
-        raise ValueError("a study can't have a URL or a path; name a package of an index, such as peft==0.22.0")
-
-    name, extras, version = (re.sub(r"\s", "", part) for part in parts.groups(default=""))
-    if marker and not _marker_holds(marker):
-        named.excluded.append(normalize_name(name))
+    parsed = _parse(line)
+    name = normalize_name(parsed.name)
+    if _is_left_to_sites(name, has_version=bool(parsed.specifier), runs_program=named.runs_program):
+        named.own.append(name)
         return
-    if version[:1].isdigit():
-        raise ValueError(f"write {name}=={version}")
+    if parsed.marker is not None and not parsed.marker.evaluate(_LINUX):
+        named.excluded.append(name)
+        return
+    # In a conda environment, pip freeze names the directory of a package's build. Its installed version is recorded.
+    if parsed.url and not parsed.url.startswith("file:"):
+        raise ValueError(_LOCATION_ERROR)
 
-    version = _LOCAL_VERSION.sub("", version)  # such as +cu121, which each site chooses
-    requirement = parse_requirement(name + extras, version)
+    key = Requirement(name=name, extras=tuple(parsed.extras)).key
+    clauses = sorted(map(_normalize_clause, parsed.specifier), key=lambda clause: (clause.startswith("<"), clause))
+    requirement = parse_requirement(key, ",".join(clauses))
     if earlier := named.requirements.get(requirement.name):  # pip also applies both
         requirement = _combine(earlier, requirement)
     named.requirements[requirement.name] = requirement
+
+
+def _parse(line: str) -> pep508.Requirement:
+    """Raises ValueError. The library's message is not passed on, because it quotes the line."""
+    try:
+        parsed = pep508.Requirement(line)
+    except pep508.InvalidRequirement:
+        raise ValueError(_explain_invalid(line)) from None
+    if parsed.name.endswith(_FILE_SUFFIXES):
+        raise ValueError(_LOCATION_ERROR)
+    return parsed
+
+
+def _explain_invalid(line: str) -> str:
+    if re.search(r"(^|\s)-", line):
+        return "a study can't have pip's options, because each site chooses its own index; remove the option"
+    if re.search(r"[/@:\\]|^\.", line):
+        return _LOCATION_ERROR
+    return "it is not a valid requirement; write a name, a version and any marker as in peft==0.22.0; os_name=='posix'"
+
+
+def _normalize_clause(clause: Specifier) -> str:
+    """Return a clause as a study states it, without a suffix such as +cu121, which each site chooses."""
+    operator = "==" if clause.operator == "===" else clause.operator
+    text, wildcard, _ = clause.version.partition(".*")
+    return f"{operator}{Version(text).public}{wildcard}"
 
 
 def _combine(first: Requirement, second: Requirement) -> Requirement:
@@ -150,26 +187,3 @@ def _combine(first: Requirement, second: Requirement) -> Requirement:
     both = Requirement(name=first.name, extras=(*first.extras, *second.extras))
     clauses = dict.fromkeys(filter(None, [first.specifier, second.specifier]))
     return parse_requirement(both.key, ",".join(clauses))
-
-
-def _marker_holds(marker: str) -> bool:
-    """Evaluate an environment marker (PEP 508), whose syntax is a subset of Python's. Raises ValueError."""
-    try:
-        return _evaluate(ast.parse(marker.strip(), mode="eval").body)
-    except SyntaxError:
-        raise ValueError(_MARKER_ERROR) from None
-
-
-def _evaluate(node: ast.expr) -> bool:
-    match node:
-        case ast.BoolOp(op=ast.And(), values=values):
-            return all(map(_evaluate, values))
-        case ast.BoolOp(op=ast.Or(), values=values):
-            return any(map(_evaluate, values))
-        case ast.Compare(left=ast.Name(id=name), ops=[operator], comparators=[ast.Constant(value=str(value))]):
-            relation = _RELATIONS.get(type(operator))
-            if name in _PLATFORM and name.endswith("_version") and relation:
-                return satisfies(_PLATFORM[name], relation + value)
-            if name in _PLATFORM and relation in ("==", "!="):
-                return (_PLATFORM[name] == value) == (relation == "==")
-    raise ValueError(_MARKER_ERROR)

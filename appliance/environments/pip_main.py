@@ -1,11 +1,11 @@
 """Runs pip in a site's interpreter, so that it builds nothing and follows no package's URL. It needs no other module.
 
-python -I pip_main.py describe | PIP_ARGUMENT...
+python -I pip_main.py describe | PIP_LOCATION PIP_ARGUMENT...
 """
 
 import importlib
+import importlib.machinery
 import importlib.metadata
-import importlib.util
 import json
 import os
 import runpy
@@ -13,7 +13,6 @@ import site
 import sys
 import sysconfig
 import threading
-from pathlib import Path
 from typing import Any
 
 _PROCESS_EVENTS = ("subprocess.Popen", "os.exec", "os.posix_spawn", "os.system", "os.fork")
@@ -40,17 +39,19 @@ def _describe() -> None:
     sys.stdout.write(f"\n{json.dumps(description)}")
 
 
-def _find_pip() -> None:
-    """Make pip importable. The Python of the RPMs has only the wheel from which ``venv`` installs it."""
-    if importlib.util.find_spec("pip") is not None:
-        return
+class _PipFinder:
+    """Finds pip in a directory or a wheel. On ``sys.path``, its neighbours would count as the site's packages."""
 
-    bundled = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
-    for directory in (sysconfig.get_config_var("WHEEL_PKG_DIR") or bundled, bundled):
-        for wheel in Path(directory).glob("pip-*.whl"):
-            sys.path.insert(0, str(wheel))
-            return
-    sys.exit(f"{sys.executable} has no pip; install it, or the system's package with its wheel")
+    def __init__(self, location: str) -> None:
+        self._location = location
+
+    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
+        if name != "pip":
+            return None
+        spec = importlib.machinery.PathFinder.find_spec(name, [self._location])
+        if spec is None:  # otherwise the interpreter's own pip would run
+            sys.exit(f"pip can't be read in {self._location}")
+        return spec
 
 
 def _forbid_processes(event: str, _: tuple[object, ...]) -> None:
@@ -86,7 +87,7 @@ def main() -> None:
         return
 
     threading.Thread(target=_exit_with_command, daemon=True).start()
-    _find_pip()
+    sys.meta_path.insert(0, _PipFinder(sys.argv.pop(1)))
     sys.addaudithook(_forbid_processes)
     importlib.import_module("pip._internal.commands.install")  # pip's modules need this order of imports
     _forbid_urls()

@@ -1,5 +1,6 @@
 """Resolves and unpacks wheels with pip. It runs in the base interpreter, which never imports what it unpacks."""
 
+import functools
 import os
 import pwd
 import re
@@ -15,6 +16,7 @@ from msgspec import Meta, Struct
 
 from appliance.common.errors import OperatorError
 from appliance.environments import pip_main
+from appliance.environments.pinned_pip import PIP_SHA256, PIP_VERSION, find_installed_pip
 from appliance.protocol.requirements import normalize_name
 from appliance.study_setup.prepared_environment import InstalledPackage
 
@@ -25,9 +27,10 @@ _MAX_LINE_LENGTH = 400
 _URL_SECRETS = re.compile(r"(?<=://)[^/\s]*@|\?[^\s'\"]+")
 _NO_CAUSE = re.compile(
     r"Requirement already|Collecting|Processing|Downloading|Using cached|Looking in links|INFO:"  # progress
-    r"|Ignored the following yanked"
+    r"|Ignored the following yanked|Please use pip<|~*\^$"
     r"|The conflict is|To fix this|[12]\. |ResolutionImpossible"  # advice for a project's author
 )
+_REJECTION = re.compile(r"Requested .* has ((?:invalid metadata|inconsistent \w+): .*(?:\n    .*)?)")
 _WHEELS_REMEDY = (
     "Only wheels count. If the index has only a package's source, build it on another machine with "
     "pip wheel -w DIR PACKAGE..., which runs its code, and pass --wheels DIR"
@@ -38,12 +41,12 @@ _PIP_OPTIONS = ("--only-binary=:all:", "--no-input", "--disable-pip-version-chec
 class PipError(OperatorError):
     """pip has failed. ``output`` may hold a password, so only its summary is shown."""
 
-    def __init__(self, failure: str, output: bytes) -> None:
+    def __init__(self, failure: str, output: str) -> None:
         message = f"{failure}: {_summarize(output)}"
-        if b"No matching distribution" in output:
+        if "No matching distribution" in output and not find_rejection(output):
             message += f". {_WHEELS_REMEDY}"
         super().__init__(message)
-        self.output = output.decode(errors="replace")
+        self.output = output
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +103,7 @@ class _Report(Struct):
 
 
 class Pip:
-    """pip in one interpreter. All methods raise OperatorError and OSError."""
+    """The pinned pip, in one interpreter. All methods raise OperatorError and OSError."""
 
     def __init__(self, python: str, source: PackageSource, staging: Path, user: pwd.struct_passwd | None) -> None:
         """``staging`` is an empty directory. With ``user``, pip runs as that user, and can write only inside it."""
@@ -177,7 +180,30 @@ class Pip:
         return path
 
     def _install(self, *arguments: str) -> None:
-        self._run("install", *_PIP_OPTIONS, *arguments, failure="pip can't install the packages")
+        self._run(
+            str(self._pip_location), "install", *_PIP_OPTIONS, *arguments, failure="pip can't install the packages"
+        )
+
+    @functools.cached_property
+    def _pip_location(self) -> Path:
+        """The directory or the wheel of the pinned pip. Another installed release only downloads that wheel."""
+        installed = find_installed_pip()
+        if installed.version == PIP_VERSION:
+            return installed.directory
+
+        listing = self._write("pip.txt", [f"pip=={PIP_VERSION} --hash=sha256:{PIP_SHA256}"])
+        target = self._work / "pip-wheel"
+        download = ["download", *_PIP_OPTIONS, "--no-deps", f"--dest={target}", f"--requirement={listing}"]
+        failure = f"study prepare runs pip {PIP_VERSION}, which the installed pip {installed.version} can't fetch"
+        try:
+            self._run(str(installed.directory), *download, failure=failure)
+        except PipError as error:  # not passed on as such, because no other version of a study's package helps
+            raise OperatorError(
+                f"{failure}: {_summarize(error.output)}",
+                remedy="install that release beside p2pfl-node, or add its wheel to the directory of --wheels",
+                command=["pip", "download", "--dest", "DIR", f"pip=={PIP_VERSION}"],
+            ) from None
+        return next(target.glob("pip-*.whl"))
 
     def _variables(self) -> dict[str, str]:
         work = str(self._work)
@@ -215,7 +241,8 @@ class Pip:
             os.close(write_fd)
 
         if result.returncode != 0:
-            raise PipError(failure, result.stdout + result.stderr)
+            output = result.stdout + result.stderr
+            raise PipError(failure, output.decode(errors="replace"))
         return result.stdout
 
 
@@ -239,10 +266,18 @@ def _shorten(line: str) -> str:
     return f"{line[:half]} ... {line[-half:]}"
 
 
-def _summarize(output: bytes) -> str:
+def _summarize(output: str) -> str:
     """Return the last lines that pip has printed about a failure, as one line and without passwords."""
-    text = _URL_SECRETS.sub("", output.decode(errors="replace"))
+    text = _URL_SECRETS.sub("", output)
     lines = [line.strip().removeprefix("ERROR: ") for line in text.splitlines()]
     causes = [_shorten(line) for line in lines if line and not _NO_CAUSE.match(line)]
     summary = "; ".join(causes[-_MAX_ERROR_LINES:])
     return summary.replace("The user requested (constraint)", "this site keeps its own")
+
+
+def find_rejection(output: str) -> str:
+    """Return why pip has discarded a wheel that the index lists; otherwise an empty string."""
+    rejection = _REJECTION.search(output)
+    if rejection is None:
+        return ""
+    return _summarize(rejection[1])

@@ -6,10 +6,10 @@ import re
 from collections.abc import Collection, Sequence
 
 from appliance.common.wrapping import format_warning
-from appliance.environments.pip_process import Pip, PipError
+from appliance.environments.pip_process import Pip, PipError, find_rejection
 from appliance.protocol.requirements import PUBLIC_VERSION, Requirement, normalize_name
 from appliance.study_setup.prepared_environment import InstalledPackage
-from appliance.trainer.programs.probe import satisfies
+from appliance.trainer.programs.versions import satisfies
 
 _NOT_FOUND = re.compile(r"satisfies the requirement ([\w.-]+)\S* \(from versions: (.*)\)")
 _CONFLICT = re.compile(
@@ -24,7 +24,7 @@ def resolve_with_substitutes(
 ) -> list[InstalledPackage]:
     """Return the wheels that the base interpreter lacks, which has the packages ``installed``. Raises OperatorError."""
     wanted = {requirement.name: requirement for requirement in requirements}
-    while True:  # a package's version is replaced at most twice: by an available one, and by any
+    while True:  # a package's specifier changes at most twice: to another available version, and to any
         try:
             return pip.resolve([requirement.text for requirement in wanted.values()], kept)
         except PipError as error:
@@ -44,6 +44,8 @@ def _describe_substitution(requirement: Requirement, output: str) -> str:
     missing = _NOT_FOUND.search(output)
     if missing is None:
         return f"{requirement.label} does not fit this site's Python or PyTorch, or another package; trying any version"
+    if rejection := find_rejection(output):
+        return f"pip can't use the wheel of {requirement.label} ({rejection}); trying another version"
     if missing[2] == "none":
         return (
             f"pip finds no wheel of {requirement.name} at all, so this site keeps its own version. "
@@ -56,12 +58,15 @@ def _find_substitute(output: str, flexible: dict[str, Requirement], installed: C
     """Return what to try instead of the requirement that pip blames; None if no other version can help."""
     if missing := _NOT_FOUND.search(output):
         requirement = flexible.get(normalize_name(missing[1]))
-        available = [version for version in missing[2].split(", ") if re.fullmatch(PUBLIC_VERSION, version)]
         if requirement is None:
             return None
+
+        # pip also lists the versions whose wheels it has just rejected.
+        listed = [version for version in missing[2].split(", ") if re.fullmatch(PUBLIC_VERSION, version)]
+        available = [version for version in listed if not satisfies(version, requirement.specifier)]
         if requirement.name in installed:
             return dataclasses.replace(requirement, specifier="")
-        if not available:  # the index lacks the package, or does not answer
+        if not available:  # the index has no other version, or does not answer
             return None
         return dataclasses.replace(requirement, specifier=_choose_nearest(requirement, available))
 

@@ -1,6 +1,7 @@
 """The Python packages of a study, from ``task.requirements`` and ``task.packages``.
 
 Another member chooses these texts, and pip reads them. So they are allow-listed: none is a URL, a path or an option.
+The state machine applies these rules when it replays a log, so they use no library, whose verdicts could change.
 """
 
 import re
@@ -26,7 +27,8 @@ _CLAUSE = re.compile(
 )
 PYTORCH_PART = re.compile(
     r"torch|torchvision|(pytorch-)?triton(-.+)?"
-    r"|nvidia-(cu.+|nccl|nvjitlink|nvshmem|nvtx|.+-cu[0-9]+)|cuda-(bindings|pathfinder|toolkit)"
+    r"|nvidia-(cublas|cuda-.+|cudnn|cufft|cufile|curand|cusolver|cusparse(lt)?|nccl|nvjitlink|nvshmem|nvtx)(-cu[0-9]+)?"
+    r"|cuda-(bindings|pathfinder|toolkit)"
 )
 """These packages must come from one build, which each site has chosen for its GPU."""
 

@@ -60,8 +60,6 @@ Summary:        Daemon and command line interface of p2pfl-node
 License:        @LICENCE_CORE@
 Group:          System Environment/Daemons
 Requires:       /usr/bin/python%{python_version}
-# study prepare runs pip from the wheel of ensurepip.
-Requires:       python%{python_version}-pip-wheel
 Requires:       glibc >= 2.28
 Requires:       libstdc++
 Requires:       systemd

@@ -25,7 +25,8 @@ from appliance.trainer.programs.module_names import (
     find_module_path,
     is_shadowed,
 )
-from appliance.trainer.programs.probe import find_package_mismatches
+from appliance.trainer.programs.probe import installed_version
+from appliance.trainer.programs.versions import find_package_mismatches
 
 ENTRY_POINT_GROUP = "p2pfl_node.tasks"
 """The entry point group under which installed packages register tasks."""
@@ -177,7 +178,8 @@ def find_requirement_errors(task: TaskSettings, code_dir: Path | None) -> Iterat
             )
 
     if not task_type(task).runs_bundled_program:  # a bundled program runs in the site's own interpreter
-        for mismatch in find_package_mismatches(task.packages):
+        versions = {name: installed_version(name) for name in task.packages}
+        for mismatch in find_package_mismatches(task.packages, versions):
             yield MissingPackageError(mismatch)
     for mismatch in find_file_mismatches(task, code_dir):
         yield PinnedFilesError(mismatch)

@@ -15,6 +15,7 @@ from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
 from appliance.trainer.programs.package_versions import describe_absent
+from appliance.trainer.programs.versions import find_package_mismatches, find_unmet_dependencies, read_dependencies
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -72,9 +73,9 @@ def find_missing_packages(
     packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
     files = {} if bundle is None else dict(bundle.files)
     recorded = [requirement.name for requirement in recorded_requirements(task)]
-    request = probe.Request(
-        files=files, modules=list(modules), packages=packages, recorded=recorded, libraries=libraries
-    )
+    dependencies = read_dependencies(files.get("pyproject.toml", ""))
+    names = [*recorded, *packages, *(name for name, _ in dependencies)]
+    request = probe.Request(files=files, modules=list(modules), packages=names, libraries=libraries)
     key = f"data.{task.data}.python" if data.python else "trainer.python"
 
     try:
@@ -89,6 +90,11 @@ def find_missing_packages(
     location = f" in {python}"
     if runs_program or data.python:
         location += f" ({key})"
-    errors = [message + location for message in missing.errors]
-    warnings = [*missing.warnings, *describe_absent(task, missing.versions, missing.warnings)]
-    return MissingPackages(errors=errors, warnings=warnings, versions=missing.versions)
+    mismatches = find_package_mismatches(packages, missing.versions)
+    errors = [message + location for message in (*missing.errors, *mismatches)]
+
+    warnings = list(missing.warnings)
+    warnings += find_unmet_dependencies(dependencies, missing.versions)
+    warnings += describe_absent(task, missing.versions, missing.warnings)
+    versions = {name: missing.versions[name] for name in recorded}
+    return MissingPackages(errors=errors, warnings=warnings, versions=versions)

@@ -8,7 +8,8 @@ from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, MAX_VERSION_L
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.programs.probe import NOT_INSTALLED, installed_version, satisfies
+from appliance.trainer.programs.probe import NOT_INSTALLED, installed_version
+from appliance.trainer.programs.versions import satisfies
 
 
 def versions_here(task: TaskSettings) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Prints the packages that an interpreter lacks for a bundle, whose code it only parses. It needs no other module.
+"""Prints what an interpreter has and lacks for a bundle, whose code it only parses. It needs no other module.
 
 It reads a ``Request`` from the standard input, and prints a ``Response``, both as JSON. With ``--distributions``, it
 reads a list of modules instead, and prints their ``Distributions``.
@@ -10,18 +10,11 @@ import importlib.machinery
 import importlib.metadata
 import importlib.util
 import json
-import math
-import operator
-import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, TypedDict
 
-_MAX_REQUIREMENT_LENGTH = 200
 NOT_INSTALLED = "not installed"
-_VERSION = re.compile(r"(?:(\d+)!)?(\d+(?:\.\d+)*)(?:(a|b|rc)(\d+))?(?:\.post(\d+))?(?:\.dev(\d+))?", re.ASCII)
-_CLAUSE = re.compile(r"(==|!=|<=|>=|~=|<|>|)(.*)", re.DOTALL)
-_COMPARISONS = {"": operator.eq, "==": operator.eq, "!=": operator.ne, "<=": operator.le, ">=": operator.ge}
 
 
 class Request(TypedDict):
@@ -30,15 +23,13 @@ class Request(TypedDict):
     Attributes:
         files: the text of each file of the bundle, by its relative path.
         modules: the modules that must be importable.
-        packages: the required version of each package.
-        recorded: the names of further packages, whose versions the response has.
+        packages: the names of the packages whose versions the response has.
         libraries: the argument of ``listing_packages``.
     """
 
     files: dict[str, str]
     modules: list[str]
-    packages: Mapping[str, str]
-    recorded: list[str]
+    packages: list[str]
     libraries: str
 
 
@@ -60,71 +51,6 @@ class Distributions(TypedDict):
 
     providers: dict[str, list[str]]
     versions: dict[str, str]
-
-
-class _Version(NamedTuple):
-    """A normalized public version, which sorts as PEP 440 says. A site's interpreter may lack ``packaging``."""
-
-    release: tuple[int, ...]  # the epoch, and the numbers without final zeros
-    pre: tuple[str, int]
-    post: int
-    dev: float
-
-
-_FINAL = ("z", 0)
-
-
-def _parse_version(text: str) -> _Version:
-    match = _VERSION.fullmatch(text)
-    if match is None:
-        raise ValueError(text)
-
-    epoch, release, phase, number, post, dev = match.groups()
-    numbers = re.sub(r"(\.0+)+$", "", release).split(".")
-    pre = _FINAL
-    if phase:
-        pre = (phase, int(number))
-    elif dev and not post:
-        pre = ("", 0)
-    return _Version((int(epoch or 0), *map(int, numbers)), pre, int(post or -1), float(dev or math.inf))
-
-
-def _has_prefix(version: _Version, prefix: str) -> bool:
-    length = prefix.count(".") + 2  # with the epoch
-    zeros = (0,) * length
-    return (version.release + zeros)[:length] == (_parse_version(prefix).release + zeros)[:length]
-
-
-def _meets_clause(version: _Version, relation: str, text: str) -> bool:
-    if relation in ("==", "!=") and text.endswith(".*"):
-        return _has_prefix(version, text.removesuffix(".*")) == (relation == "==")
-
-    bound = _parse_version(text)
-    if relation == "~=":
-        release = re.split(r"\.?[a-z]", text)[0]
-        return version >= bound and _has_prefix(version, release.rpartition(".")[0])
-    if relation == "<":
-        if bound.pre == _FINAL and bound.dev == math.inf:  # <2 also excludes 2rc1
-            bound = _parse_version(f"{text}.dev0")
-        return version < bound
-    if relation == ">":
-        is_post_release = version._replace(post=-1, dev=math.inf) == bound  # >2 excludes 2.post1
-        return version > bound and not is_post_release
-    return bool(_COMPARISONS[relation](version, bound))
-
-
-def satisfies(installed: str, wanted: str) -> bool:
-    """Return whether a version is ``wanted``, which is a version or a range. A suffix such as +cpu is ignored."""
-    public_version, _, _ = installed.partition("+")
-    if public_version == wanted:
-        return True
-
-    try:
-        version = _parse_version(public_version)
-        clauses = [_CLAUSE.findall(clause)[0] for clause in wanted.replace(" ", "").split(",")]
-        return all(_meets_clause(version, relation, text) for relation, text in clauses)
-    except ValueError:
-        return False
 
 
 class _PackageListing(importlib.metadata.DistributionFinder):
@@ -161,14 +87,6 @@ def installed_version(package: str) -> str:
         return importlib.metadata.version(package) or NOT_INSTALLED  # None for damaged metadata
     except (importlib.metadata.PackageNotFoundError, ValueError):
         return NOT_INSTALLED
-
-
-def find_package_mismatches(required: Mapping[str, str]) -> Iterator[str]:
-    """Yield a message for each package that does not have the required version. A suffix such as +cpu is ignored."""
-    for package, version in required.items():
-        actual = installed_version(package)
-        if not satisfies(actual, version):
-            yield f"task.packages: the study needs {package} {version}, but here it is {actual}"
 
 
 def _find_missing_imports(files: Mapping[str, str]) -> Iterator[str]:
@@ -215,32 +133,6 @@ def is_bundled(module: str, script: str, files: Mapping[str, str]) -> bool:
     stem = directory + separator + module
     prefixes = (f"{stem}.py", f"{stem}/", f"{module}.py", f"{module}/")
     return any(path.startswith(prefixes) for path in files)
-
-
-def _find_unmet_dependencies(pyproject: str) -> Iterator[str]:
-    """Yield a message for each dependency in the text of a pyproject.toml that this interpreter does not meet."""
-    import tomllib  # noqa: PLC0415 - after the check of Python's version
-
-    try:
-        project = tomllib.loads(pyproject)["project"]
-        dependencies = [str(dependency) for dependency in project["dependencies"]]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        return
-
-    for dependency in dependencies:
-        if ";" in dependency:  # a marker may exclude this platform
-            continue
-        text = dependency[:_MAX_REQUIREMENT_LENGTH]
-        package = re.split(r"[^\w.-]", text.strip())[0]  # the name before any extras or versions
-        actual = installed_version(package)
-
-        is_met = actual != NOT_INSTALLED
-        with contextlib.suppress(ImportError, ValueError):
-            requirement = importlib.import_module("packaging.requirements").Requirement(text)
-            if is_met:
-                is_met = requirement.specifier.contains(actual, prereleases=True)
-        if not is_met:
-            yield f"{text}, a dependency in pyproject.toml; here it is {actual}"
 
 
 def _is_from_index(distribution: importlib.metadata.Distribution) -> bool:
@@ -304,11 +196,9 @@ def _respond(request: Request) -> Response:
         for name in request["modules"]:
             if importlib.util.find_spec(name) is None:
                 errors.append(f"the package {name}")
-        errors += find_package_mismatches(request["packages"])
         warnings += _find_missing_imports(request["files"])
-        warnings += _find_unmet_dependencies(request["files"].get("pyproject.toml", ""))
 
-    versions = {name: installed_version(name) for name in request["recorded"]}
+    versions = {name: installed_version(name) for name in request["packages"]}
     return Response(errors=errors, warnings=warnings, versions=versions)
 
 

@@ -28,7 +28,7 @@ from helpers.step import STEP
 
 subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()  # child-of-script"], start_new_session=True)
 site = Site()
-for work in site.work(first={"w": np.zeros(2)}):
+for work in site.work(initial={"w": np.zeros(2)}):
     if work.kind == "train" and site.name == work.study["task"]["options"].get("fails"):
         raise type("PatientError", (KeyError,), {})(open(os.environ["P2PFL_DATA"].replace(".csv", ".id")).read())
     work.submit({"w": work.weights["w"] + STEP}, samples=20, metrics={"loss": 1.0}, epsilon=0.5)

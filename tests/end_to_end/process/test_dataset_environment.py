@@ -27,7 +27,7 @@ import only_in_first
 from p2pfl_node import Site
 
 values = [only_in_first.VALUE, float(os.environ["STEP"]), float(open("data/value").read())]
-for work in Site().work(first={"w": np.zeros(3)}):
+for work in Site().work(initial={"w": np.zeros(3)}):
     work.submit({"w": np.array(values)}, samples=20, metrics={"loss": 1 / (1 + work.round)})
 """
 TASK_CHECKS = """

@@ -50,7 +50,7 @@ def test_indexed_arrays_keep_their_roles_order_and_dtypes(cluster):
     first = {str(index): np.ones(2) for index in range(12)} | {"12": np.arange(2)}
 
     def program(site):
-        for work in site.work("ported", first=first, statistics=["1"], until_finished=True):
+        for work in site.work("ported", initial=first, statistics=["1"], until_finished=True):
             weights = {name: np.asarray(value) for name, value in work.state_dict().items()}
             trained = weights | {"0": weights["0"] + 0.1, "1": np.full(2, 0.2), "12": weights["12"] + 500}
             work.submit(trained, samples=100, metrics={"dice": 0.5 + work.round / 100})
@@ -82,7 +82,7 @@ def test_layers_are_frozen_and_unfrozen_and_other_frozen_weights_are_refused(clu
 
     def program(site, name, *frozen, odd_site=""):
         own = network | ({"backbone": np.ones(2)} if site.name == odd_site else {})
-        for work in site.work(name, first=own, frozen={key: own[key] for key in frozen}, until_finished=True):
+        for work in site.work(name, initial=own, frozen={key: own[key] for key in frozen}, until_finished=True):
             trained = {key: np.asarray(value) + 1 for key, value in (own | work.weights).items()}
             work.submit(trained, samples=100, metrics={"loss": 1 / (1 + work.round)})
 

@@ -16,7 +16,7 @@ import pathlib
 import numpy as np
 from p2pfl_node import Site
 
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     pathlib.Path("base/weights").write_text("trained")
     assert (pathlib.Path(__file__).parent / "base/weights").read_text() == "pinned"
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})

@@ -23,7 +23,7 @@ from p2pfl_node import Site
 
 open(os.environ["P2PFL_DATA"] + ".was-read", "w").close()
 ages = [row["age"] for row in csv.DictReader(open(os.environ["P2PFL_DATA"]))]
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=len(ages), metrics={"loss": 1.0})
 """
 

@@ -17,7 +17,7 @@ from tests.end_to_end.process.script_cluster import ScriptCluster
 PROGRAM = """
 import numpy as np
 from p2pfl_node import Site
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     print("work for", work.order["study"]["name"], flush=True)
     work.submit({"w": work.weights["w"] + 1}, samples=100, metrics={"loss": 1.0}, epsilon=0.5)
 """

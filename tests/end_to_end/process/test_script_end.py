@@ -21,7 +21,7 @@ parser.add_argument("--key", default="w")
 parser.add_argument("--gate", default=".")
 arguments = parser.parse_args()
 print("rows are loaded")
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights[arguments.key] + 1}, samples=20, metrics={"loss": 1.0})
 
 while not os.path.exists(arguments.gate):

@@ -13,7 +13,7 @@ SCRIPT = """\
 import numpy as np
 from p2pfl_node import Site
 
-for work in Site().work(first={"w": np.ones(4, "float32")}):
+for work in Site().work(initial={"w": np.ones(4, "float32")}):
     w = work.weights["w"]
     rate = %s
     work.submit({"w": w - rate * w}, samples=150, metrics={"loss": float(w @ w)}, validation_samples=50)

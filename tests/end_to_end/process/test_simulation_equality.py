@@ -42,7 +42,7 @@ from p2pfl_node import Site
 rows = np.loadtxt(os.environ["P2PFL_DATA"], delimiter=",", skiprows=1, usecols=(0, 1))
 site = Site()
 velocity = np.zeros(2)
-for work in site.work(first={"w": np.zeros(2)}):
+for work in site.work(initial={"w": np.zeros(2)}):
     error = rows.mean(0) + int(site.name[-1]) - work.weights["w"]
     if work.kind == "train":
         velocity = velocity / 2 + error / 4

@@ -20,7 +20,7 @@ from p2pfl_node import Site
 parser = argparse.ArgumentParser()
 parser.add_argument("--lr", type=float)
 step = parser.parse_args().lr
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + step}, samples=20, metrics={"loss": 1.0})
 """
 

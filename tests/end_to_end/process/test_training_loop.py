@@ -16,7 +16,7 @@ import numpy as np
 from p2pfl_node import Site
 
 site = int(sys.argv[1])
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     step = round(float(work.weights["w"][0]))
     quality = 0.9 - 0.1 * abs(step - 2) + 0.013 * site  # the model of the second round is the best
     metrics = {"loss": 1 + step, "accuracy": 0.11 * step, "f1": quality, "mean_dice": np.float32(quality / 2)}

@@ -23,7 +23,7 @@ import numpy as np
 from p2pfl_node import Site
 
 trained = 0
-for work in Site().work(first={"w": np.zeros(1)}):
+for work in Site().work(initial={"w": np.zeros(1)}):
     trained += work.kind == "train"
     work.submit({"w": work.weights["w"] + trained}, samples=20, metrics={"loss": 1.0})
 """
@@ -87,12 +87,12 @@ def submit(work):
 @pytest.mark.release
 def test_own_programs_take_turns_only_if_they_name_their_studies(tmp_path):
     def train_one(site, study):
-        for work in site.work(study, first=FIRST, until_finished=True):
+        for work in site.work(study, initial=FIRST, until_finished=True):
             submit(work)
 
     def train_all(site):
         studies = []
-        for work in site.work(first=FIRST):
+        for work in site.work(initial=FIRST):
             submit(work)
             if work.kind == "train":
                 studies.append(work.study["name"])

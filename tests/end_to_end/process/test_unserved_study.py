@@ -10,7 +10,7 @@ PROGRAM = """
 import numpy
 from p2pfl_node import Site
 
-for work in Site().work({study!r}, first={{"w": numpy.zeros(2, "f4")}}):
+for work in Site().work({study!r}, initial={{"w": numpy.zeros(2, "f4")}}):
     work.submit(work.weights, samples=1)
 """
 SEALED = {"exchange": "sealed", "trusted_sites": True}

@@ -31,7 +31,7 @@ from p2pfl_node import Site
 
 shapes = {"0.weight": (64, 64), "0.bias": (64,), "2.weight": (10, 64), "2.bias": (10,)}
 first = {name: np.random.default_rng(0).normal(0, 0.1, shape) for name, shape in shapes.items()}
-for work in Site().work(first=first):
+for work in Site().work(initial=first):
     work.submit({name: 0.9 * tensor for name, tensor in work.weights.items()}, samples=499)
 """
 """Another site of the same size, whose update is known."""

@@ -29,7 +29,7 @@ PASSIVE_SITE = """
 import numpy
 from p2pfl_node import Site
 
-for work in Site().work(first={"coef": numpy.zeros((64, 10), "f4"), "intercept": numpy.zeros(10, "f4")}):
+for work in Site().work(initial={"coef": numpy.zeros((64, 10), "f4"), "intercept": numpy.zeros(10, "f4")}):
     work.submit(work.weights, samples=1)
 """
 JOBS_WITH_SOCKET = """

@@ -24,7 +24,6 @@ License: MIT
 BuildArch: noarch
 Provides: python3.11 = 3.11.2, systemd = 239, firewalld-filesystem = 0.9.11, glibc = 2.28, libstdc++ = 8.5.0
 Provides: selinux-policy-base = 3.14.3, policycoreutils = 2.9, policycoreutils-python-utils = 2.9
-Provides: python3.11-pip-wheel, python3.12-pip-wheel
 Provides: bash, /bin/sh, /usr/bin/sh, /bin/bash, /usr/bin/bash, /usr/bin/python3.11, /usr/bin/python3.12
 %description
 Stub.
@@ -42,7 +41,18 @@ rpm -i --quiet el8-provides-8.10-1.noarch.rpm
 rm el8-provides-8.10-1.noarch.rpm
 """
 """Installs the stub package on a guest. It retries: a freshly booted guest once had no connection for two minutes."""
-OWN_PYTHON = ("torch", "numpy", "msgspec", "safetensors", "click", "sdnotify", "pyarrow")
+OWN_PYTHON = (
+    "torch",
+    "numpy",
+    "msgspec",
+    "safetensors",
+    "click",
+    "sdnotify",
+    "pyarrow",
+    "chardet",
+    "packaging",
+    "tomlkit",
+)
 """The packages that a site's own Python needs, according to packaging/rpm/README.md."""
 
 

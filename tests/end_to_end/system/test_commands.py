@@ -95,7 +95,7 @@ SCRIPT = """
 import numpy as np
 from p2pfl_node import Site
 
-for work in Site().work(first={"w": np.zeros(2, np.float32)}):
+for work in Site().work(initial={"w": np.zeros(2, np.float32)}):
     work.submit({"w": work.weights["w"] + 1}, samples=100, metrics={"loss": 1.0})
 """
 CHOOSES_FILES = """

@@ -39,7 +39,7 @@ actions = [
 ]
 with open("found", "w") as file:
     print(pwd.getpwuid(os.getuid()).pw_name, *map(tried, actions), file=file)
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 """
 

@@ -59,7 +59,7 @@ assert ":p2pfl_trainer_t:" in Path("/proc/self/attr/current").read_text()
 with contextlib.suppress(OSError), open(regex.__file__, "a"):
     raise SystemExit("the environment is writable")
 
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 """
 

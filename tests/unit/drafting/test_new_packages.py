@@ -33,7 +33,7 @@ from p2pfl_node import Site
 def unused():
     import adapters
 
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 """
 TORCHRUN_SCRIPT = """\
@@ -145,6 +145,34 @@ accelerate"""
 
 
 @pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("x @ file:///croot/x_1700000000/work", ["x"]),
+        ("x @ https://example.invalid/x.whl ; sys_platform == 'win32'", []),
+        ("x==1.0.0-RC1", ["x==1.0.0rc1"]),
+        ("x===v1.2", ["x==1.2"]),
+        ("x (==1.2.*)", ["x==1.2.*"]),
+        ("x; sys_platform in 'linux darwin'", ["x"]),
+        ("x; 'linux' not in sys_platform", []),
+        ("nvidia-cudnn-frontend==1.2", ["nvidia-cudnn-frontend==1.2"]),
+        ("nvidia-cutlass-dsl", ["nvidia-cutlass-dsl"]),
+        ("nvidia-cudnn-cu12==9.1", []),
+    ],
+)
+def test_line_that_pip_accepts_is_recorded_in_normalized_form(line, expected):
+    assert named(line.encode()) == expected
+
+
+def test_included_files_are_read_relative_to_the_file_that_names_them():
+    write({"more/base.txt": "x>=1\n--requirement=last.txt", "more/last.txt": "y", "limits.txt": "x<2\nunused==1"})
+    assert named(b"-r more/base.txt\n-c limits.txt\nz") == ["x>=1,<2", "y", "z"]
+
+    write({"more/last.txt": "-r ../more/base.txt"})
+    with pytest.raises(OperatorError, match=r"last\.txt, line 1"):
+        named(b"-r more/base.txt")
+
+
+@pytest.mark.parametrize(
     ("line", "cause"),
     [
         ("x @ https://user:secret@example.invalid/x.whl", "URL"),
@@ -153,9 +181,9 @@ accelerate"""
         ("x-1-py3-none-any.whl", "path"),
         ("--proxy https://user:secret@example.invalid", "option"),
         ("x --no-binary x", "option"),
-        ("-r other.txt", "repeat"),
+        ("-r https://user:secret@example.invalid/r.txt", "URL"),
         ("x=1.0", "version"),
-        ("x; extra == 'a'", "marker"),
+        ("x; system is linux", "marker"),
         ("first==2", "two versions"),
     ],
 )

@@ -1,5 +1,6 @@
 """Real pip builds a study's environment from wheels only, and a failure leaves the earlier state."""
 
+import dataclasses
 import fcntl
 import functools
 import hashlib
@@ -20,7 +21,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.config import Config
 from appliance.config.prepared import prepared_directory
-from appliance.environments import preparation
+from appliance.environments import pip_process, preparation
+from appliance.environments.pinned_pip import PIP_VERSION
 from appliance.environments.pip_process import PackageSource
 from appliance.environments.pip_settings import index_variables
 from appliance.environments.preparation import prepare_study, remove_environment, remove_unused
@@ -267,3 +269,80 @@ def test_installed_node_refuses_an_interpreter_that_a_service_owns(site, monkeyp
     monkeypatch.setattr(preparation, "TRAINER_USER", pwd.getpwuid(os.geteuid()).pw_name)
     with pytest.raises(OperatorError, match="owns"):
         site.prepare(needing(toy="1.0"))
+
+
+def publish(site, server, tmp_path):
+    """Return an index with the site's wheels, which also serves their metadata (PEP 658)."""
+    for wheel in site.wheels.iterdir():
+        name, version, *_ = wheel.name.split("-")
+        project = tmp_path / "index" / name.lower()
+        project.mkdir(parents=True, exist_ok=True)
+        (project / wheel.name).write_bytes(wheel.read_bytes())
+        with zipfile.ZipFile(wheel) as archive:
+            (project / f"{wheel.name}.metadata").write_bytes(archive.read(f"{name}-{version}.dist-info/METADATA"))
+        digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
+        with (project / "index.html").open("a") as page:
+            page.write(f'<a href="{wheel.name}#sha256={digest}" data-dist-info-metadata="true">{wheel.name}</a>')
+    return PackageSource(variables={"PIP_INDEX_URL": server.url})
+
+
+def installed(preparation):
+    return {package.name: package.version for package in preparation.environment.record.packages}
+
+
+def test_sites_own_pip_never_runs_and_names_and_extras_match_in_any_spelling(site, server, tmp_path):
+    (site.libraries / "pip.py").write_text("raise SystemExit(1)")
+    write_wheel(site.wheels, "SimpleToy", "2.0", extras=["fast_path"], requires=['fast; extra == "fast_path"'])
+    write_wheel(site.wheels, "fast", "1.0")
+    study = needing(**{"SimpleToy[fast_path]": "2.0"})
+
+    result = prepare_study(site.config, study, publish(site, server, tmp_path), ())
+
+    assert installed(result) == {"simpletoy": "2.0", "fast": "1.0"}
+
+
+UNUSABLE_WHEELS = pytest.mark.parametrize(
+    ("defect", "cause"), [({"requires": ["other>=1.0.*"]}, "other>=1.0.*"), ({"metadata_version": "2.1"}, "'2.1'")]
+)
+
+
+@UNUSABLE_WHEELS
+def test_only_listed_wheel_that_pip_rejects_is_tried_once_and_shows_the_cause(site, server, tmp_path, defect, cause):
+    write_wheel(site.wheels, "toy", "2.0", **defect)
+
+    with pytest.raises(OperatorError) as raised:
+        prepare_study(site.config, needing(toy="2.0"), publish(site, server, tmp_path), ())
+
+    assert cause in str(raised.value)
+    assert server.requests.count("/toy/") == 1
+
+
+@UNUSABLE_WHEELS
+def test_wheel_that_pip_rejects_gives_way_to_another_with_the_cause(site, server, tmp_path, caplog, defect, cause):
+    write_wheel(site.wheels, "toy", "2.0", **defect)
+    write_wheel(site.wheels, "toy", "1.0")
+
+    result = prepare_study(site.config, needing(toy="2.0"), publish(site, server, tmp_path), ())
+
+    assert installed(result) == {"toy": "1.0"}
+    assert cause in " ".join(caplog.text.split())
+
+
+def test_other_installed_pip_only_fetches_the_pinned_wheel(site, monkeypatch):
+    other = dataclasses.replace(pip_process.find_installed_pip(), version="99")
+    monkeypatch.setattr(pip_process, "find_installed_pip", lambda: other)
+    write_wheel(site.wheels, "toy", "1.0")
+    with pytest.raises(OperatorError) as raised:
+        site.prepare(needing(toy="1.0"))
+    assert f"pip=={PIP_VERSION}" in raised.value.command
+
+    sources = (other.directory / "pip").rglob("*")
+    files = {
+        str(file.relative_to(other.directory)): file.read_bytes() for file in sources if file.suffix in (".py", ".pem")
+    }
+    wheel = write_wheel(site.wheels, "pip", PIP_VERSION, files=files)
+    with pytest.raises(OperatorError):  # its digest differs
+        site.prepare(needing(toy="1.0"))
+
+    monkeypatch.setattr(pip_process, "PIP_SHA256", hashlib.sha256(wheel.read_bytes()).hexdigest())
+    assert installed(site.prepare(needing(toy="1.0"))) == {"toy": "1.0"}

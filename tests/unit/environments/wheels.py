@@ -3,10 +3,11 @@
 import zipfile
 
 
-def write_wheel(directory, name, version, *, requires=(), files=None):
+def write_wheel(directory, name, version, *, requires=(), files=None, extras=(), metadata_version=None):
     """The wheel has a module of its name, with ``VERSION``."""
     info = f"{name}-{version}.dist-info"
-    metadata = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+    metadata = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {metadata_version or version}"]
+    metadata += [f"Provides-Extra: {extra}" for extra in extras]
     metadata += [f"Requires-Dist: {requirement}" for requirement in requires]
     members = {
         f"{name}.py": f"VERSION = {version!r}\n",

@@ -125,7 +125,7 @@ def test_weights_submitted_in_statistics_round_are_dropped(node: Node, site: Sit
 def test_work_iterator_submits_given_initial_weights(node: Node, site: Site) -> None:
     first = node.assign(WorkOrder("first", 0, None, Study("three")))
     with ThreadPoolExecutor(1) as thread:
-        work = thread.submit(next, site.work(first=WEIGHTS))
+        work = thread.submit(next, site.work(initial=WEIGHTS))
         result = node.wait_for_result(first)
         assert result is not None
         submitted = safetensors.numpy.load(node.updates.weights.require(result.digest, "the initial model"))

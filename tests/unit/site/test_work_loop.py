@@ -58,7 +58,7 @@ def site(node):
 
 @pytest.fixture
 def loop(site):
-    with contextlib.closing(iter(site.work(first=weights(0)))) as loop:
+    with contextlib.closing(iter(site.work(initial=weights(0)))) as loop:
         yield loop
 
 
@@ -83,7 +83,7 @@ def cancel(node, assignment):
 
 def test_initial_model_is_evaluated_and_submitted_untrained(node, site):
     live = weights(0)
-    loop = iter(site.work(first=live))
+    loop = iter(site.work(initial=live))
     live["w"] += 5
     assignment = node.assign(order(node, "first"))
     work = next(loop)
@@ -151,7 +151,7 @@ def test_invalid_metrics_fail_the_start_of_a_study(node, loop):
 def test_program_that_crashes_fails_the_start_of_a_study(node, site):
     assignment = node.assign(order(node, "first"))
     with pytest.raises(ZeroDivisionError):
-        [1 / 0 for _ in site.work(first=weights(0))]
+        [1 / 0 for _ in site.work(initial=weights(0))]
     with pytest.raises(OperatorError, match="program ended"):
         node.wait_for_result(assignment)
 
@@ -238,7 +238,7 @@ def test_silent_trainer_is_not_missing_while_a_study_waits_for_it(node, site, cl
 def test_program_fails_the_work_of_an_analysis_and_goes_on(node, site, loop, kind, is_loop):
     analysis = node.assign(replace(order(node, kind), study=ANALYSIS))
     with ThreadPoolExecutor(1) as pool:
-        work = pool.submit(next, loop if is_loop else site.work(first=weights(0)))
+        work = pool.submit(next, loop if is_loop else site.work(initial=weights(0)))
         try:
             with pytest.raises(OperatorError, match="built-in trainer"):
                 node.wait_for_result(analysis, 10)
@@ -300,7 +300,7 @@ def test_work_from_next_is_refused_for_other_frozen_weights(node, site):
 
 def test_statistics_must_name_tensors_of_the_model(site):
     with pytest.raises(OperatorError, match="variance"):
-        site.work(first=weights(0), statistics=["variance"])
+        site.work(initial=weights(0), statistics=["variance"])
 
 
 def test_update_that_changes_a_frozen_tensor_is_rejected_whatever_the_program_declares(node, site):
@@ -312,7 +312,7 @@ def test_update_that_changes_a_frozen_tensor_is_rejected_whatever_the_program_de
     with pytest.raises(OperatorError, match="backbone"):
         work.submit(first, samples=10)
     with pytest.raises(OperatorError, match="backbone"):
-        next(site.work(first=first))
+        next(site.work(initial=first))
 
 
 def test_work_from_next_warns_of_a_statistic_that_the_study_lacks(node, site, caplog):

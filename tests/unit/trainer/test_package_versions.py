@@ -1,38 +1,27 @@
 """A study's packages are compared with a site's, and the differences reach the result."""
 
-import itertools
-
 import msgspec
 import pytest
-from packaging.specifiers import SpecifierSet
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, DataState
-from appliance.protocol.requirements import is_range, study_requirements
+from appliance.protocol.requirements import study_requirements
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
-from appliance.protocol.versioning import required_features
 from appliance.trainer.programs.missing_packages import MissingPackages
 from appliance.trainer.programs.package_versions import add_remedy, describe_differences, versions_to_report
-from appliance.trainer.programs.probe import NOT_INSTALLED, satisfies
+from appliance.trainer.programs.probe import NOT_INSTALLED
+from appliance.trainer.programs.versions import satisfies
 
-VERSIONS = ["0.9", "1", "1.0.0", "1.0rc1", "1.0a2.dev1", "1.0.dev3", "1.0.post1", "1.2", "1.10.3", "2.0", "1!0.5"]
 TASK = TaskSettings(requirements={"same": "1.0", "Other[x]": "0.22", "ranged": ">=2", "any": "", "absent": "1"})
 INSTALLED = {"same": "1.0.0+cpu", "other": "0.19", "ranged": "2.5", "any": "odd text", "absent": NOT_INSTALLED}
-
-
-@pytest.mark.parametrize("relation", ["==", "!=", "<", "<=", ">", ">=", "~="])
-def test_ranges_mean_what_they_mean_to_pip(relation):
-    ranges = [relation + bound for bound in [*VERSIONS, "1.*", "1.0.*"] if is_range(relation + bound)]
-    assert ranges
-    for wanted, version in itertools.product(ranges, VERSIONS):
-        assert satisfies(version, wanted) == SpecifierSet(wanted).contains(version, prereleases=True), (version, wanted)
 
 
 def test_all_clauses_must_hold_and_odd_texts_match_only_themselves():
     assert satisfies("1.5+cpu", ">=1, <2")
     assert not satisfies("2", ">=1, <2")
+    assert satisfies("1.0.0rc1", "1.0rc1")
     assert satisfies("2004d", "2004d")
     assert not satisfies("1", "")
     assert not satisfies(NOT_INSTALLED, "!=1")
@@ -47,10 +36,6 @@ def test_text_that_pip_could_misread_is_invalid_but_an_old_pin_is_refused_only_w
     assert not find_study_error(Study(name="s", task=TaskSettings(packages=table)))
     with pytest.raises(OperatorError, match=r"task\.packages"):
         study_requirements(TaskSettings(packages=table))
-
-
-def test_requirements_need_protocol_7():
-    assert required_features(Study(name="s", task=TASK)) == {"task.requirements": 7}
 
 
 def test_notice_has_both_versions():

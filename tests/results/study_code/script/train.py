@@ -5,7 +5,7 @@ import numpy as np
 from p2pfl_node import Site
 
 with Site() as site:
-    for work in site.work(first={"w": np.zeros(4096, np.float32)}):
+    for work in site.work(initial={"w": np.zeros(4096, np.float32)}):
         number = int(work.site[-1])
         rows = 60 + 30 * number
         features = np.random.default_rng(number).normal(size=(rows, 8))
