@@ -15,6 +15,7 @@ from appliance.cluster.raft.membership import check_size
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
+from appliance.common.text_decoding import is_supported_encoding
 from appliance.common.training_hours import Hours
 from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
 from appliance.config.dataset_environment import find_environment_errors
@@ -331,6 +332,8 @@ def _validate_data(config: Config, reject: _Reject) -> None:
 
         if data.date_format is not msgspec.UNSET and not _is_date_format(data.date_format):
             reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
+        if data.encoding is not msgspec.UNSET and not is_supported_encoding(data.encoding):
+            reject(f"data.{name}.encoding", 'must be the name of an encoding, such as "cp1252" or "shift_jis"')
 
         _validate_conversions(name, data, reject)
         for key, problem in find_environment_errors(data, config.trainer):

@@ -1,18 +1,14 @@
 """Renders a configuration as commented TOML, with the keys that an operator needs to know or may want to change."""
 
-import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from msgspec import UNSET, Struct
 from msgspec.structs import asdict
 
-from appliance.common.invisible_characters import is_visible
+from appliance.common.toml_text import Value, format_key, format_value
 from appliance.config.config import Config
 from appliance.protocol.settings import Cluster, Data, Member
-
-Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 
 HEADER = """\
 # p2pfl-node configuration. Relative paths are relative to this file. Unknown keys are errors.
@@ -131,36 +127,3 @@ def render_nested_table(header: str, content: Mapping[str, Any]) -> str:
     table = f"\n[{header}]\n{render_pairs(inline)}"
     nested = (render_nested_table(f"{header}.{format_key(key)}", subtable) for key, subtable in subtables.items())
     return table + "".join(nested)
-
-
-def format_key(name: str) -> str:
-    """Quote a key unless it is a valid bare key. An unquoted dot, for example, would denote a subtable."""
-    if re.fullmatch(r"[A-Za-z0-9_-]+", name):
-        return name
-    return format_value(name)
-
-
-def format_value(value: Value) -> str:
-    """Render a value on one line."""
-    if isinstance(value, str | Path):
-        return _quote(str(value))
-    if isinstance(value, tuple | list):
-        items = ", ".join(map(format_value, value))
-        return f"[{items}]"
-    if isinstance(value, dict):
-        pairs = ", ".join(f"{format_key(key)} = {format_value(item)}" for key, item in value.items())
-        return "{" + pairs + "}"
-    if isinstance(value, bool):
-        return str(value).lower()
-    return repr(value)
-
-
-def _quote(text: str) -> str:
-    """Return a TOML string, with an escape sequence for each quote, backslash and invisible character."""
-    escaped = []
-    for char in text:
-        if is_visible(char) and char not in '"\\':
-            escaped.append(char)
-        else:
-            escaped.append(f"\\U{ord(char):08x}")
-    return '"' + "".join(escaped) + '"'

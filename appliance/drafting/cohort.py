@@ -15,7 +15,7 @@ from appliance.analysis.statistics.conditions import (
     to_number,
 )
 from appliance.common.errors import OperatorError
-from appliance.config.template import Value
+from appliance.common.toml_text import Value
 from appliance.drafting.columns import Column, Kind, has_identifier_name
 from appliance.drafting.questions import find_value
 from appliance.tables.value_matching import code_value, normalize_value

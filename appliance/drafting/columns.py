@@ -134,8 +134,6 @@ def _infer_from_values(table: Table, file_name: str, name: str, summary: ColumnS
         kind = _numeric_kind(table, file_name, name, summary)
         if kind != Kind.CATEGORY:
             return Column(name=name, kind=kind, distinct=summary.distinct, present=present)
-    if table.has_ambiguous_encoding(file_name):
-        return Column(name=name, kind=Kind.UNREADABLE)
 
     may_have_codes = is_numeric or summary.distinct <= _MAX_CODES or CLINICAL_CODE_NAME.fullmatch(name_words(name))
     if not may_have_codes and _is_named_as_identifier(name, summary.distinct, present):

@@ -9,7 +9,7 @@ import msgspec
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
-from appliance.config.template import Value
+from appliance.common.toml_text import Value
 from appliance.drafting.all_sites import merge_varying
 from appliance.drafting.cohort import Cohort
 from appliance.drafting.columns import Column, Kind

@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, ClassVar
 
+from appliance.common.toml_text import format_key, format_setting
 from appliance.config.config import Config
 from appliance.jobs.job import Caller, Code, Inputs, Job
 from appliance.jobs.site_python import study_python
@@ -65,7 +66,8 @@ class RecordingJob(Job[list[Recording]], frozen=True):
         if self.python is None:
             return []
 
-        remedy = f'set python = "{self.python.absolute()}" under [data.{self.study.task.data}] in node.toml'
+        setting = format_setting("python", self.python.absolute())
+        remedy = f"set {setting} under [{format_key('data', self.study.task.data)}] in node.toml"
         remedy += ", or add the study's packages with study prepare"
         if self.config is None:
             return [f"--python applies only to this recording; for the study, {remedy}"]

@@ -6,7 +6,6 @@ import glob
 import os
 import re
 import shutil
-import tomllib
 from collections.abc import Collection
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from appliance.common.ids import compute_digest
 from appliance.drafting.bundle_selection import Selection, select_files
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.outside_files import advise_on_outside_files
+from appliance.drafting.study_edits import with_keys
 from appliance.drafting.study_text import Target, pair, render, render_script, render_script_arguments
 from appliance.protocol.bundle import LISTING_FILE, Bundle
 from appliance.protocol.settings import SCRIPT_TASK, Training
@@ -31,8 +31,6 @@ from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 
 _CODE_KEY_COMMENT = re.compile(r"(?m)^# Remove the key code .*\n")
-_PIN_LINE = re.compile(r"(?m)^(?P<prefix>(?:task\.)?)(code|bundle) *=.*\n?")
-_TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
 
 
 def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
@@ -159,22 +157,8 @@ def with_bundle(draft: Draft, selection: Selection, source: Path | None) -> Draf
 
 def _pin(text: str, bundle: Bundle) -> str:
     """Return a study file with ``task.bundle`` set to the bundle's digest, and without ``task.code``."""
-    expected = tomllib.loads(text)
-    expected_task = expected.setdefault("task", {})
-    expected_task.pop("code", None)
-    expected_task["bundle"] = bundle.digest
-
-    line = pair("bundle", bundle.digest)
     text = _CODE_KEY_COMMENT.sub("", text)
-    edits = (
-        _PIN_LINE.sub(lambda old: old["prefix"] + line, text, count=1),
-        _TASK_HEADER.sub(lambda header: header[0] + line, text),
-    )
-    for edited in edits:
-        with contextlib.suppress(tomllib.TOMLDecodeError):
-            if tomllib.loads(edited) == expected:
-                return edited
-    raise OperatorError("the study file's layout can't be edited; give it a [task] section")
+    return with_keys(text, "task", {"code": None, "bundle": bundle.digest})
 
 
 def write_copy(

@@ -4,30 +4,26 @@ import hashlib
 import importlib.resources
 import re
 import string
-import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
-
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
-from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.drafting.draft import Draft, short_path
+from appliance.drafting.study_edits import with_keys
 from appliance.drafting.study_text import Target, comment, pair, render, render_script, render_script_arguments
 from appliance.protocol.settings import SCRIPT_TASK, TaskSettings, Training
 from appliance.protocol.study import TRIAL_GRACE_S
-from appliance.study_setup.study_file import load_study, parse_study
+from appliance.study_setup.study_file import load_study
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import code_digest
 
 TEMPLATES = ("pytorch", "script", "lora")
 _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)
 _LORA_TRAINING = Training(learning_rate=0.002, epochs=1, batch_size=16)
-_TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
-_TRIAL_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^trial *=.*\n")
-_GRACE_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^grace_s *=.*\n?")
+_TRIAL_COMMENTS = re.compile(r"(?m)(^#.*\n)+(?=trial *=)")
+_GRACE_COMMENTS = re.compile(r"(?m)(^#.*\n)+(?=grace_s *=)")
 
 
 def draft_from_template(
@@ -137,27 +133,20 @@ def draft_from_study(name: str, file: Path, code_dir: Path | None) -> Draft:
     old = load_study(file)
     text = read_config_text(file)
     digest = _current_digest(old.task, file, code_dir)
-    expected_task = msgspec.structs.replace(old.task, code=digest)
-    expected = msgspec.structs.replace(old, name=name, task=expected_task)
 
-    text = _rename_study(text, old.name, name)
-    if old.task.code and digest:
-        text = text.replace(old.task.code, digest)
-    elif digest:
-        text = _TASK_HEADER.sub(lambda header: header[0] + pair("code", digest), text, count=1)
-    if old.is_trial:
-        text = _TRIAL_KEY_WITH_COMMENTS.sub("", text, count=1)
-        expected = msgspec.structs.replace(expected, trial=msgspec.UNSET)
+    # A trial's keys go with the comments above them, which explain the trial.
     has_trial_grace = old.is_trial and old.rounds.grace_s == TRIAL_GRACE_S
+    if old.is_trial:
+        text = _TRIAL_COMMENTS.sub("", text, count=1)
+        text = with_keys(text, "", {"trial": None})
     if has_trial_grace:
-        text = _GRACE_KEY_WITH_COMMENTS.sub("", text, count=1)
-        expected_rounds = msgspec.structs.replace(old.rounds, grace_s=msgspec.UNSET)
-        expected = msgspec.structs.replace(expected, rounds=expected_rounds)
-    text = text.replace(f"--from {old.name}.toml", f"--from {name}.toml")
+        text = _GRACE_COMMENTS.sub("", text, count=1)
+        text = with_keys(text, "rounds", {"grace_s": None})
 
-    if parse_study(text, file) != expected:
-        pin = f", and task.code = {format_value(digest)}" if digest else ""
-        raise OperatorError(f"{file}: its layout can't be edited; copy it, and set name = {format_value(name)}{pin}")
+    text = with_keys(text, "", {"name": name})
+    if digest:
+        text = with_keys(text, "task", {"code": digest})
+    text = text.replace(f"--from {old.name}.toml", f"--from {name}.toml")
 
     report = [("copied", str(file))]
     if has_trial_grace:
@@ -174,17 +163,6 @@ def draft_from_study(name: str, file: Path, code_dir: Path | None) -> Draft:
     if starts_from_file and file.resolve().parent != Path.cwd():
         warnings.append(f"initial is relative to the study file: check the path {initial}")
     return Draft(text=text, report=report, warnings=warnings)
-
-
-def _rename_study(text: str, old: str, new: str) -> str:
-    """Replace the one occurrence of ``old`` that is the study's name. If there is none, return the text unchanged."""
-    quoted_at_line_end = rf"""(["']){re.escape(old)}\1(?=\s*(#|$))"""
-    for match in re.finditer(quoted_at_line_end, text, re.MULTILINE):
-        start, end = match.span()
-        edited = text[:start] + format_value(new) + text[end:]
-        if tomllib.loads(edited)["name"] == new:
-            return edited
-    return text
 
 
 def _current_digest(task: TaskSettings, study_file: Path, code_dir: Path | None) -> Digest | None:

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.drafting.columns import sort_values, value_counts
 from appliance.drafting.draft import short_path
@@ -177,10 +178,8 @@ def class_order_warnings(name: str, classes: Sequence[str]) -> list[str]:
         return []
 
     first, last = classes
-    warning = (
-        f"check that {last} is the positive class of {name}, which only sorts last. To reverse it: --class {last} "
-        f"--class {first}"
-    )
+    options = format_command(["--class", last, "--class", first])
+    warning = f"check that {last} is the positive class of {name}, which only sorts last. To reverse it: {options}"
     return [warning]
 
 

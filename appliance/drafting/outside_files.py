@@ -2,9 +2,9 @@
 
 import os
 import re
-import shlex
 from pathlib import Path
 
+from appliance.common.shell import format_command
 from appliance.study_setup.bundle_files import CODE_SUFFIXES
 from appliance.trainer.programs.module_names import find_imports
 
@@ -37,7 +37,7 @@ def advise_on_outside_files(source: Path, script: str, text: str) -> str:
         options += ["--include", name]
     return (
         f"{script} names {', '.join([*code, *hidden])}, but the bundle has only the files in {source}. If the sites "
-        f"need more, add {shlex.join(options)}"
+        f"need more, add {format_command(options)}"
     )
 
 

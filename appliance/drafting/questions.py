@@ -1,10 +1,10 @@
 """Asks the analyst what a table can't tell: the event, the reference, and whether codes are categories."""
 
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.jobs.job import Ask
 from appliance.tables.name_patterns import name_words
@@ -75,7 +75,7 @@ def ask_event(name: str, values: Sequence[str], ask: Ask | None) -> str:
     if ask is not None:
         return ask(f"Which value of {name} is the event?", values, None)
 
-    options = " or ".join(f"--event {shlex.quote(value)}" for value in values)
+    options = " or ".join(format_command(["--event", value]) for value in values)
     alternatives = " or ".join(values)
     problem = f"{name} is {alternatives}; say which is the event: {options}, or name it last with --class"
     raise OperatorError(escape_unprintable(problem))
@@ -87,7 +87,7 @@ def ask_categories(names: Sequence[str], ask: Ask | None) -> list[str]:
         return []
 
     if ask is None:
-        first = shlex.quote(names[0])
+        first = format_command([names[0]])
         listed = ", ".join(names)
         problem = (
             f"{listed}: a few whole numbers may be codes or amounts. Say which, for each column: "

@@ -6,22 +6,23 @@ of their first sums is that site's update.
 
 import dataclasses
 import hashlib
-import re
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.absence_reasons import format_names
 from appliance.drafting.draft import Draft
-from appliance.drafting.study_text import choose_edit, pair, with_names
+from appliance.drafting.study_edits import with_keys
 from appliance.protocol.study import Study
 from appliance.study_setup.study_file import parse_study
 from appliance.task_types.registry import task_type
 
 _MAX_SEED = 2**31 - 1
-_SEED_KEY = re.compile(r"""\bseed["']?[ \t]*=[ \t]*(?P<value>[+\w]+)""")
-_TRAINING_HEADER = re.compile(r"(?m)^[ \t]*\[ *training *\].*\n")
-_INLINE_TRAINING_START = re.compile(r"(?m)^[ \t]*training *= *\{")
+_NOTES = {
+    "sites": "only they take part, and control the study",
+    "validation_only": "they evaluate, but never train",
+    "seed": "change it whenever the sites change",
+}
 _FROZEN_WEIGHTS = "if the initial model depends on frozen random weights, it needs its own study's training.seed."
 
 
@@ -35,9 +36,9 @@ def choose_sites(
     if not sites:
         return draft
 
-    text = with_names(draft.text, "privacy", "sites", sites, "only they take part, and control the study")
+    text = with_keys(draft.text, "privacy", {"sites": [*sites]}, _NOTES)
     if validation_only:
-        text = with_names(text, "rounds", "validation_only", validation_only, "they evaluate, but never train")
+        text = with_keys(text, "rounds", {"validation_only": [*validation_only]}, _NOTES)
 
     former = tomllib.loads(draft.text)
     former_sites = former.get("privacy", {}).get("sites", ())
@@ -61,7 +62,7 @@ def choose_sites(
     if trains_model and _may_use_seed(study):
         training_sites = [site for site in sites if site not in validation_only]
         seed = _derive_seed(study.training.seed, training_sites)
-        text = _with_seed(text, seed)
+        text = with_keys(text, "training", {"seed": seed}, _NOTES)
         if is_copy:
             report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
         if study.initial is not None and not task_type(study.task).has_feature_columns:
@@ -84,22 +85,3 @@ def _derive_seed(former: int, sites: Sequence[str]) -> int:
     seed_and_sites = " ".join([str(former), *sorted(sites)])
     digest = hashlib.sha256(seed_and_sites.encode()).digest()
     return 1 + int.from_bytes(digest) % _MAX_SEED
-
-
-def _with_seed(text: str, seed: int) -> str:
-    expected = tomllib.loads(text)
-    expected.setdefault("training", {})["seed"] = seed
-
-    edits = []
-    for match in _SEED_KEY.finditer(text):  # a task's options may have a seed too
-        start, end = match.span("value")
-        edits.append(text[:start] + str(seed) + text[end:])
-
-    line = pair("seed", seed, "change it whenever the sites change")
-    edits += [
-        _TRAINING_HEADER.sub(lambda header: header[0] + line, text),
-        _INLINE_TRAINING_START.sub(lambda table: f"{table[0]} seed = {seed},", text),
-        f"{text}\n[training]\n{line}",
-        f"training.{line}{text}",
-    ]
-    return choose_edit(edits, expected, f"training.seed = {seed}")

@@ -11,13 +11,13 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.common.sizes import format_size
 from appliance.drafting.draft import Draft, PinnedFile
-from appliance.drafting.study_text import choose_edit, pair, render_table
+from appliance.drafting.study_edits import with_keys
 from appliance.protocol.bundle import MAX_FILES, validate_paths
 
 _CACHED_MODEL_PREFIX = "models--"
 """Begins the name of a model's directory in Hugging Face's cache."""
-_FILES_TABLE = re.compile(r"(?m)\n?^\[task\.files\].*\n(?:[^\[#\n].*\n?)*")
 _BASE_MODEL_LINE = re.compile(r"(?m)^(# )?base_model *=.*\n")
+_BASE_MODEL_EXAMPLE = re.compile(r"(?m)^# base_model *=.*\n")
 _LORA_OPTIONS = {"rank", "max_tokens"}
 
 
@@ -110,13 +110,9 @@ def _pin(path: Path) -> PinnedFile:
 def with_weights(draft: Draft, weights: Mapping[str, PinnedFile]) -> Draft:
     """Return a draft whose ``task.files`` has exactly these files. Raises OperatorError."""
     digests = {name: file.digest for name, file in weights.items()}
-    expected = tomllib.loads(draft.text)
-    unpinned = sorted(expected["task"].get("files", {}).keys() - digests.keys())
-    expected["task"]["files"] = digests
-
-    other_tables = _FILES_TABLE.sub("", draft.text).rstrip("\n") + "\n"
-    edited = other_tables + render_table("task.files", digests)
-    text = choose_edit([edited], expected, "task.files as a section [task.files]")
+    pinned_before = tomllib.loads(draft.text)["task"].get("files", {})
+    unpinned = sorted(pinned_before.keys() - digests.keys())
+    text = with_keys(draft.text, "task.files", dict.fromkeys(unpinned) | digests)
 
     size = format_size(sum(file.size for file in weights.values()))
     if len(weights) == 1:
@@ -136,8 +132,7 @@ def with_weights(draft: Draft, weights: Mapping[str, PinnedFile]) -> Draft:
 
 def with_base_model(draft: Draft, paths: Sequence[Path], code_dir: Path | None) -> Draft:
     """Make the directory of ``--weights`` the base model of the LoRA template. Any other draft stays as it is."""
-    expected = tomllib.loads(draft.text)
-    options = expected["task"].get("options", {})
+    options = tomllib.loads(draft.text)["task"].get("options", {})
     if not _LORA_OPTIONS.issubset(options) or not _BASE_MODEL_LINE.search(draft.text):
         return draft
 
@@ -148,9 +143,8 @@ def with_base_model(draft: Draft, paths: Sequence[Path], code_dir: Path | None) 
         )
 
     name = _choose_name(models[0], code_dir)
-    options["base_model"] = name
-    edited = _BASE_MODEL_LINE.sub(lambda _: pair("base_model", name), draft.text, count=1)
-    text = choose_edit([edited], expected, "task.options.base_model")
+    text = _BASE_MODEL_EXAMPLE.sub("", draft.text)
+    text = with_keys(text, "task.options", {"base_model": name})
     return dataclasses.replace(draft, text=text, report=[*draft.report, ("base model", name)])
 
 

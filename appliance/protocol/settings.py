@@ -468,11 +468,12 @@ class Data(Section, frozen=True):
             differential privacy, it is the decimal mark of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
         sheet: for ``table``, the sheet of a workbook.
+        encoding: for ``table``, Python's name of the encoding of CSV files that are not Unicode, such as ``cp1252``.
         scale, offset: for ``table``, by a study's column and then by a unit. A study that expects the column in that
             unit reads ``value * scale + offset``.
         node_config: a Flower app's ``context.node_config``. None of it leaves the site.
         labels: for ``images``, a table with the columns ``file``, ``class`` and optionally ``group``, to which
-            ``columns``, ``values`` and ``sheet`` apply. It replaces the class directories.
+            ``columns``, ``values``, ``sheet`` and ``encoding`` apply. It replaces the class directories.
         held_out_labels: the table of labels for the directory ``held_out``.
         python: the interpreter of the studies on this dataset. It takes precedence over ``trainer.python``.
         environment: environment variables for the code of those studies. The values may be secrets.
@@ -502,6 +503,7 @@ class Data(Section, frozen=True):
     environment: dict[str, str] | UnsetType = UNSET
     links: dict[str, Path] | UnsetType = UNSET
     id: str | bool | UnsetType = UNSET
+    encoding: str | UnsetType = UNSET
 
     @property
     def paths(self) -> list[Path]:

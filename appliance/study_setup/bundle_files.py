@@ -4,12 +4,12 @@ import contextlib
 import fnmatch
 import os
 import re
-import shlex
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
+from appliance.common.shell import format_command
 from appliance.protocol.bundle import LISTING_FILE, MAX_BYTES, Bundle, validate_paths
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
@@ -69,7 +69,9 @@ def collect_files(
 
     for pattern in include:
         if not any(fnmatch.fnmatchcase(name, pattern) for name in files):
-            raise OperatorError(f"--include {pattern}: {_explain_no_match(pattern, folder, excluded)}")
+            raise OperatorError(
+                f"{format_command(['--include', pattern])}: {_explain_no_match(pattern, folder, excluded)}"
+            )
     return files, omitted
 
 
@@ -195,30 +197,30 @@ def read_study_bundle(study: Study, base_dir: Path) -> Bundle | None:
     return read_bundle(folder, study.task.bundle or "")
 
 
-def changed_source_warning(study: Study, base_dir: Path, file_name: str = "") -> str:
-    """Return a warning if a file has changed since it was copied into the study's bundle; otherwise "".
+def changed_source_warning(study: Study, base_dir: Path, file_name: str = "") -> tuple[str, list[str]] | None:
+    """Return a warning if a file has changed since it was copied into the study's bundle; otherwise None.
 
-    The last line of the warning is the command that updates the copy.
+    The warning is a text, and the words of the command that updates the copy.
 
     Args:
         file_name: the study file in ``base_dir``; by default the one that ``study new`` writes.
     """
     folder = find_bundle_folder(study, base_dir)
     if folder is None:
-        return ""
+        return None
 
     bundle = read_bundle(folder, study.task.bundle or "")
     for name, text in bundle.files.items():
         source = folder / SOURCE_LINK / name
         with contextlib.suppress(OperatorError):
             if _read_text(source) != text:
-                remedy = _describe_renewal(study, folder, file_name or f"{study.name}.toml")
-                return f"{source.resolve()} has changed, and the study runs the copy in {folder}. {remedy}"
-    return ""
+                remedy, command = _describe_renewal(study, folder, file_name or f"{study.name}.toml")
+                return f"{source.resolve()} has changed, and the study runs the copy in {folder}. {remedy}", command
+    return None
 
 
-def _describe_renewal(study: Study, folder: Path, file_name: str) -> str:
-    """Return how to give the study the present files of its source directory."""
+def _describe_renewal(study: Study, folder: Path, file_name: str) -> tuple[str, list[str]]:
+    """Return how to give the study the present files of its source directory: a text, and a command's words."""
     text = "To update it"
     directory = folder.parent
     if directory.resolve() != Path.cwd():  # ``study new`` writes into the working directory
@@ -227,7 +229,7 @@ def _describe_renewal(study: Study, folder: Path, file_name: str) -> str:
     if task_type(study.task).has_server_app:  # ``--from`` would keep the recorded code
         source = os.path.relpath((folder / SOURCE_LINK).resolve(), directory.resolve())
         text += ", with the options that you gave before"
-        option = f"--flower {shlex.quote(source)}"
+        option = ["--flower", source]
     else:
-        option = f"--from {shlex.quote(file_name)}"
-    return f"{text}:\np2pfl-node study new {study.name} {option} --force"
+        option = ["--from", file_name]
+    return f"{text}:", ["p2pfl-node", "study", "new", study.name, *option, "--force"]

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_setting
 from appliance.common.zero_copy import Buffer, hash_buffer
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
@@ -55,7 +55,7 @@ def _validate(study: Study, required: Mapping[str, Direction]) -> None:
     dropped = []
     for name, direction in required.items():
         if kept.get(normalize_value(name)) != direction:
-            dropped.append(f'{escape_unprintable(name)} = "{direction}"')
+            dropped.append(format_setting(name, direction))
 
     if dropped:
         raise OperatorError(

@@ -1,7 +1,6 @@
 """Loading, validation and rendering of study files."""
 
 import os
-import shlex
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,8 +10,10 @@ import numpy as np
 
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import ConfigurationError, OperatorError, RemoteError
+from appliance.common.shell import format_command
+from appliance.common.toml_text import Value
 from appliance.common.zero_copy import Buffer
-from appliance.config.template import Value, render_nested_table, render_pairs, render_section
+from appliance.config.template import render_nested_table, render_pairs, render_section
 from appliance.config.toml import convert_typed, parse_toml, read_config_text
 from appliance.protocol.settings import Delivery
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
@@ -26,6 +27,8 @@ from appliance.task_types.registry import task_type
 
 _INLINE_SOURCE = "the study"
 """Replaces the file name in errors about a study that was given as a mapping."""
+_UNSET_OPTION = "unset"
+"""In a study file, says that an option is absent instead of having its default, as it is in some stored studies."""
 _PICKLE_PREFIXES = (b"PK", b"\x80\x02")
 _SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
 
@@ -39,9 +42,10 @@ def load_study(path: Path) -> Study:
 def reject_notebook(path: Path) -> None:
     """Raise ConfigurationError if a file that should be a study or a script is a notebook."""
     if path.suffix == ".ipynb":
+        command = format_command(["jupyter", "nbconvert", "--to", "python", path])
         raise ConfigurationError(
-            f"{path}: is a notebook, and sites run scripts. Convert it with jupyter nbconvert --to python "
-            f"{shlex.quote(str(path))}, remove any lines with get_ipython(), and use {path.with_suffix('.py')}"
+            f"{path}: is a notebook, and sites run scripts.",
+            remedy=f"Convert it with {command}, remove any lines with get_ipython(), and use {path.with_suffix('.py')}",
         )
 
 
@@ -83,8 +87,7 @@ def study_from_mapping(content: Mapping[str, object]) -> Study:
     except (TypeError, msgspec.MsgspecError) as error:
         raise ConfigurationError(f"the study can't be represented as a study file: {error}") from None
 
-    study = convert_typed(plain, Study, _INLINE_SOURCE)
-    _validate_study(study, _INLINE_SOURCE)
+    study = _to_study(plain, _INLINE_SOURCE)
     _validate_task_options(study, _INLINE_SOURCE)
     return study
 
@@ -143,15 +146,27 @@ def _open_model(path: Path) -> Buffer:
 
 def parse_study(text: str, path: Path | str) -> Study:
     """Parse the text of a study file. Raises ConfigurationError; ``path`` is only used in its message."""
-    content = parse_toml(text, path)
-    study = convert_typed(content, Study, path)
-    _validate_study(study, path)
+    return _to_study(parse_toml(text, path), path)
+
+
+def _to_study(content: dict[str, object], path: Path | str) -> Study:
+    study = _with_default_options(convert_typed(content, Study, path))
+    if problem := find_study_error(study):
+        raise ConfigurationError(f"{path}: {problem}")
     return study
 
 
-def _validate_study(study: Study, path: Path | str) -> None:
-    if problem := find_study_error(study):
-        raise ConfigurationError(f"{path}: {problem}")
+def _with_default_options(study: Study) -> Study:
+    """Write the omitted options into a user's study, so that a later default changes no study that has started."""
+    options = dict(study.task.options)
+    for key, default in task_type(study.task).default_options(study).items():
+        if key not in options:
+            options[key] = default
+        elif options[key] == _UNSET_OPTION:
+            del options[key]
+
+    task = msgspec.structs.replace(study.task, options=options)
+    return msgspec.structs.replace(study, task=task)
 
 
 def render_study(study: Study) -> str:
@@ -164,8 +179,11 @@ def render_study(study: Study) -> str:
 
     task_without_options = msgspec.structs.replace(study.task, options={})
     parts.append(render_section("task", task_without_options, always_show=("name", "data")))
-    if study.task.options:
-        parts.append(render_nested_table("task.options", study.task.options))
+    options = dict(study.task.options)
+    for key in task_type(study.task).default_options(study):
+        options.setdefault(key, _UNSET_OPTION)
+    if options:
+        parts.append(render_nested_table("task.options", options))
 
     shown = ("interval_s", "deadline_s") if study.kind.has_model else ("deadline_s",)
     parts += [

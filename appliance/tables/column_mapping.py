@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from msgspec import UNSET
 
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_key, format_setting
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
 from appliance.tables.column_units import Conversion, choose_conversion, read_conversions
@@ -25,6 +26,7 @@ class ColumnMapping:
     Attributes:
         decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
         sheet: the name of a workbook's sheet; empty for the first sheet.
+        encoding: the encoding of a CSV file that is not Unicode; empty if it is not declared.
         hides_few: see ``apply_range``.
         id: the study's name for the declared identifier; empty if the site has none, and None if it does not say.
     """
@@ -37,12 +39,14 @@ class ColumnMapping:
         self._conversions = {} if data is None else read_conversions(data)
 
         self.sheet = ""
+        self.encoding = ""
         self.decimal = ""
         self.date_format = ""
         columns: Mapping[str, str | bool] = {}
         values: Mapping[str, Mapping[str, object]] = {}
         if data is not None:
             self.sheet = data.sheet or ""
+            self.encoding = data.encoding or ""
             self.decimal = data.decimal or ""
             self.date_format = data.date_format or ""
             columns = data.columns or {}
@@ -166,8 +170,8 @@ def value_mapping_hint(column: str, value: str, listed: Sequence[str], found: Co
     """
     unused = [text for text, key in zip(listed, listed_keys(listed), strict=True) if key not in found]
     similar = get_close_matches(value, unused, n=1)
-    suggestion = truncate_value(similar[0]) if similar else "..."
-    example = f'values."{escape_unprintable(column)}" = {{ "{truncate_value(value)}" = "{suggestion}" }}'
+    suggestion = similar[0] if similar else "..."
+    example = format_setting(("values", column), {value[:_MAX_VALUE_CHARS]: suggestion[:_MAX_VALUE_CHARS]})
     return f"If this site uses different codes for the listed values, map them in node.toml, under this data: {example}"
 
 
@@ -177,7 +181,7 @@ def censored_value_hint(column: str, cell: str) -> str:
     if match is None:
         return ""
 
-    example = f'values."{column}" = {{ "{cell}" = NUMBER }}'
+    example = f"{format_key('values', column)} = {{{format_key(cell)} = NUMBER}}"
     limit = match[1]
     return escape_unprintable(
         f"Reading it as missing would drop the extreme rows, so agree with the other sites on a number, such as "

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from appliance.common.data_problems import DataError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_key
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
 from appliance.tables.value_matching import normalize_value
@@ -70,7 +71,7 @@ def choose_conversion(column: str, expectation: Expectation, by_unit: Mapping[st
 
     message = (
         f"the study expects {column} in {unit}, but node.toml converts it only to {', '.join(by_unit)}. Under this "
-        f'data, set scale."{column}"."{unit}" to the factor, or to 1 if the file has that unit'
+        f"data, set {format_key('scale', column, unit)} to the factor, or to 1 if the file has that unit"
     )
     raise DataError(escape_unprintable(message))
 

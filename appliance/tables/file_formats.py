@@ -86,8 +86,8 @@ def open_table(path: Path, mapping: ColumnMapping, expected: Collection[str] | N
             raise _unsupported(path, name)
 
     if expected is None:
-        return CsvFile(stream)
-    return PrivateCsvFile(stream, expected)
+        return CsvFile(stream, mapping.encoding)
+    return PrivateCsvFile(stream, mapping.encoding, expected)
 
 
 def _unsupported(path: Path, name: str) -> OperatorError:

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_setting
 from appliance.tables.column_mapping import ColumnMapping, censored_value_hint
 from appliance.tables.column_types import decode_dictionary, is_number, is_text, matches
 from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, parse_day
@@ -227,14 +227,16 @@ class PrivateColumn(NumericColumn):
         is_ambiguous = not decimal and len(set(readings.values())) > 1
         default_applies = self._default_decimal != "" and self._default_decimal in text and unit in {"", "%"}
         if is_ambiguous and not default_applies:
-            choices = ", or ".join(f'decimal = "{mark}" for {float(number):g}' for mark, number in readings.items())
+            choices = ", or ".join(
+                f"{format_setting('decimal', mark)} for {float(number):g}" for mark, number in readings.items()
+            )
             problem = f"has {text[:40]!r}, which needs a declared decimal mark; {_SETTING}, set {choices}"
             return _Cell(problem=problem, needs_format=True)
 
         fitting_mark = next(iter(readings))
         mark = decimal or self._default_decimal or fitting_mark
         if mark not in readings:
-            remedy = f'correct the value, or {_SETTING}, set decimal = "{fitting_mark}"'
+            remedy = f"correct the value, or {_SETTING}, set {format_setting('decimal', fitting_mark)}"
             return _Cell(problem=f'has {text[:40]!r}, but the decimal mark is "{mark}"; {remedy}', needs_format=True)
         return _Cell(number=readings[mark], unit=unit)
 
@@ -281,7 +283,7 @@ class PrivateColumn(NumericColumn):
 
     def _missing_value_setting(self, code: str) -> str:
         """Return the line of node.toml that maps a code to a missing value."""
-        return escape_unprintable(f'values."{self._name}" = {{ "{code[:40]}" = "" }}')
+        return format_setting(("values", self._name), {code[:40]: ""})
 
     @property
     def _dash_remedy(self) -> str:

@@ -1,7 +1,6 @@
-"""Reads a CSV file so that no record affects another: the header gives the separator, each line its own encoding."""
+"""Reads a CSV file so that no record affects another: only the header gives the separator and the encoding."""
 
 import csv
-import io
 import re
 from array import array
 from collections.abc import Collection, Iterator, Sequence
@@ -17,11 +16,10 @@ from appliance.tables.csv_quoting import contains_rows
 from appliance.tables.csv_reader import BLOCK_BYTES, SEPARATOR_DIRECTIVE, SEPARATORS, CsvFile, is_footer
 from appliance.tables.header_detection import SAMPLE_RECORDS, count_names, numeric_positions
 from appliance.tables.table_file import Record, TableFile
-from appliance.tables.text_encoding import TextEncoding, is_ambiguous_in_cp1252, unicode_encoding
+from appliance.tables.text_encoding import ENCODING_REMEDY, TextEncoding, open_text
 
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _UNCLOSED_QUOTE = 'has a quote that is not closed at the end of its value; remove it, or double it ("")'
-_NOT_UTF_8 = "is not UTF-8; save the file as CSV UTF-8"
 
 
 class _HeaderCandidate(NamedTuple):
@@ -40,19 +38,16 @@ class _HeaderCandidate(NamedTuple):
 class PrivateCsvFile(CsvFile):
     """The well-formed records of a CSV file, in memory. Malformed records are listed in ``invalid_lines``."""
 
-    def __init__(self, stream: ByteStream, expected: Collection[str]) -> None:
+    def __init__(self, stream: ByteStream, declared_encoding: str, expected: Collection[str]) -> None:
         """``expected`` are names in the header. Raises OperatorError."""
         TableFile.__init__(self, stream.path)  # the constructor of CsvFile would infer the format from the rows
         self._stream = stream
 
-        head = stream.head()
-        first_line = re.split(rb"[\r\n]", head)[0]
-        sample_bytes = max(2, len(first_line))  # at least one UTF-16 code unit
-        self._codec = unicode_encoding(head[:sample_bytes])
-        has_bom = head.startswith("\ufeff".encode(self._codec))
-        self.encoding = TextEncoding(name=self._codec, has_quotes=True, has_bom=has_bom)
+        first_line, *_ = re.split(rb"[\r\n]", stream.head())
+        self.encoding = TextEncoding.of_sample(first_line, declared_encoding, self.path)
+        self.warnings += self.encoding.warnings
+        self._encoding_problem = f"is not {self.encoding.name}; {ENCODING_REMEDY}"
 
-        self._cp1252_lines = set[int]()
         self._line_numbers = array("q")
         self._block_bytes = BLOCK_BYTES
         header_line = self._read_header(expected)
@@ -65,25 +60,11 @@ class PrivateCsvFile(CsvFile):
         self.decimal_mark = self._guess_decimal_mark(first_rows)
 
     def _lines(self) -> Iterator[str]:
-        """Yield the file's lines. A line that is invalid as UTF-8 is decoded as Windows-1252."""
-        errors = "surrogateescape" if self._codec == "utf-8" else "replace"
-        with io.TextIOWrapper(self._stream.open(), self._codec, errors, newline="") as file:
-            if self.encoding.has_bom:
-                file.read(1)
-            for line, text in enumerate(file, start=1):
-                if not text.isascii() and _UNDECODED.search(text):
-                    yield self._decode_cp1252(line, text)
-                else:
-                    yield text
-
-    def _decode_cp1252(self, line: int, text: str) -> str:
-        """Decode a line's bytes again as Windows-1252, and record that the line needed it."""
-        text = text.encode(errors="surrogateescape").decode("cp1252", "replace")
-        self._cp1252_lines.add(line)
-        if self.encoding.ambiguous_line is None and not self.encoding.has_bom:
-            ambiguous_line = line if is_ambiguous_in_cp1252(text) else None
-            self.encoding = TextEncoding(name="cp1252", has_quotes=True, ambiguous_line=ambiguous_line)
-        return text
+        """Yield the file's lines. An invalid byte spoils only its own line; see ``_is_undecodable``."""
+        is_wide = self.encoding.name.startswith(("utf-16", "utf-32"))
+        errors = "replace" if is_wide else "surrogateescape"  # the latter can't escape the ASCII bytes of a code unit
+        with open_text(self._stream, self.encoding, errors) as file:
+            yield from file
 
     def _read_header(self, expected: Collection[str]) -> int:
         """Take the first record with the most expected names as the header, and return the number of its last line."""
@@ -103,6 +84,9 @@ class PrivateCsvFile(CsvFile):
         best = max(candidates, key=lambda candidate: candidate.rank)
         self.separator = best.separator
         self.set_header(best.leading, header=len(best.leading) - 1)
+        if _is_undecodable("".join(self.header)):
+            raise OperatorError(f"{self.path}: the header {self._encoding_problem}")
+
         self.default_decimal = "." if self.separator == "," else ""
         header_line, _ = best.leading[-1]
         return header_line
@@ -127,12 +111,10 @@ class PrivateCsvFile(CsvFile):
         sink.write(header.encode() + b"\n")
 
         notes = list[Record]()
-        for line, last_line, text, num_values in self._split_records(header_line):
-            if "\0" in text:
-                self.invalid_lines[_NOT_UTF_8].append(line)
+        for line, text, num_values in self._split_records(header_line):
+            if _is_undecodable(text):
+                self.invalid_lines[self._encoding_problem].append(line)
             elif num_values == width and text.strip("\r\n"):
-                if self._cp1252_lines and self._cp1252_lines.intersection(range(line, last_line + 1)):
-                    self.legacy_rows.append(len(self._line_numbers))
                 self._line_numbers.append(line)
                 row_bytes = sink.write(text.encode())
                 # PyArrow reads the copy in blocks, and a row must fit into a block.
@@ -158,8 +140,8 @@ class PrivateCsvFile(CsvFile):
         is_unsplit_row = any(values[0].count(separator) >= min_separators for separator in SEPARATORS)
         return is_footer(values) and not is_unsplit_row
 
-    def _split_records(self, header_line: int) -> Iterator[tuple[int, int, str, int]]:
-        """Yield the first and the last line, the text and the number of values of each record with valid quotes."""
+    def _split_records(self, header_line: int) -> Iterator[tuple[int, str, int]]:
+        """Yield the first line, the text and the number of values of each record with valid quotes."""
         source = islice(self._lines(), header_line, None)
         unread = list[str]()  # a stack of lines to read again
         taken = list[str]()  # the lines of the current record
@@ -173,7 +155,7 @@ class PrivateCsvFile(CsvFile):
         line = header_line + 1
         while text := take():
             if '"' not in text:
-                yield line, line, text, text.count(self.separator) + 1
+                yield line, text, text.count(self.separator) + 1
             else:
                 following_lines = iter(take, "")
                 values = self._parse_record(chain([text], following_lines))
@@ -187,8 +169,7 @@ class PrivateCsvFile(CsvFile):
                 elif ' "' in text and self._depends_on_spaces(taken, values):
                     self.invalid_lines["has a space before a quote; remove such spaces"].append(line)
                 else:
-                    last_line = line + len(taken) - 1
-                    yield line, last_line, "".join(taken), len(values)
+                    yield line, "".join(taken), len(values)
 
             line += len(taken)
             taken.clear()
@@ -243,3 +224,10 @@ class PrivateCsvFile(CsvFile):
     def positions(self, rows: Sequence[int]) -> list[int]:
         """See ``TableFile.positions``."""
         return [self._line_numbers[row] for row in rows]
+
+
+def _is_undecodable(text: str) -> bool:
+    """Return whether a line has NUL bytes, or bytes that are invalid in the file's encoding."""
+    if "\0" in text:
+        return True
+    return not text.isascii() and _UNDECODED.search(text) is not None

@@ -37,7 +37,6 @@ class TableFile(ABC):
         unit: the word for a position in messages, "row" or "line".
         warnings: what was left out or assumed so far.
         invalid_lines: the malformed lines that were left out, by reason, if each row is read on its own.
-        legacy_rows: the rows that were decoded as Windows-1252, if each row is read on its own.
     """
 
     unit = "row"
@@ -45,7 +44,7 @@ class TableFile(ABC):
     origin = ""
     default_decimal = ""
     decimal_mark = "."
-    encoding = TextEncoding(name="utf-8", has_quotes=False)
+    encoding = TextEncoding("utf-8")
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -55,7 +54,6 @@ class TableFile(ABC):
         self.likely_dates: set[int] = set()
         self.warnings: list[str] = []
         self.invalid_lines = defaultdict[str, list[int]](list)
-        self.legacy_rows: list[int] = []
         self._first_rows: Sequence[Record] = ()
 
     @abstractmethod

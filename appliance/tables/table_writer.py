@@ -1,5 +1,6 @@
 """Writes a user's table with further columns, in its own dialect or in the format that the file name gives."""
 
+import codecs
 import contextlib
 import os
 import re
@@ -21,7 +22,6 @@ from appliance.tables.excel_writer import write_workbook
 from appliance.tables.parquet_reader import ParquetFile, ParquetFolder
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
-from appliance.tables.text_encoding import encoding_error
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 _BINARY_SUFFIXES = (".parquet", ".xlsx")
@@ -66,8 +66,6 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
     extra = align_with_file(table, extra_columns)
     file = table.file
     suffix, _ = _format_and_compression(target)
-    if suffix in _BINARY_SUFFIXES and file.encoding.ambiguous_line is not None:
-        raise encoding_error(f"{file.path}: line {file.encoding.ambiguous_line}")
     if suffix != ".parquet" and isinstance(file, ParquetFile | ParquetFolder):
         _reject_periods(file)
 
@@ -144,24 +142,25 @@ def _write_csv(file: TableFile, extra: pa.Table, path: Path, target: Path) -> No
     separator = _choose_separator(file, suffix)
     line_end = "\n"
     mark = "."
-    preamble = "\ufeff" if file.encoding.has_bom else ""
+    preamble = ""
     if isinstance(file, CsvFile):
         line_end = file.line_end
         mark = file.decimal_mark
         if file.declares_separator:
-            preamble += f"sep={separator}{line_end}"
+            preamble = f"sep={separator}{line_end}"
 
     names = pa.chunked_array([file.header + extra.column_names])
     quoted_names = _csv_fields(names, mark, separator).to_pylist()
     header = preamble + separator.join(quoted_names) + line_end
 
+    encoder = codecs.getincrementalencoder(file.encoding.name)()  # it writes any byte order mark only once
     with path.open("wb") as raw, pa.output_stream(raw, compression=compression) as sink:
-        sink.write(header.encode(file.encoding.name))
+        sink.write(encoder.encode(header))
         for batch in file.batches_with(extra):
             fields = [_csv_fields(column, mark, separator) for column in batch.columns]
             lines = pc.binary_join_element_wise(*fields, separator, null_handling="replace").to_pylist()
             lines.append("")  # so that the last line ends too
-            sink.write(line_end.join(lines).encode(file.encoding.name))
+            sink.write(encoder.encode(line_end.join(lines)))
 
 
 def _csv_fields(column: pa.ChunkedArray, mark: str, separator: str) -> pa.ChunkedArray:

@@ -14,6 +14,7 @@ from xml.etree import ElementTree as ET
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_setting
 
 _CELL = re.compile(
     rb"""(?P<start><(?:\w+:)?c\s[^>]*?\br=["'])(?P<column>[A-Z]{1,3})(?P<row>\d{1,7})(?=["'][^>]*(?<!/)>)"""
@@ -116,7 +117,7 @@ def _choose_sheet(path: Path, archive: zipfile.ZipFile, wanted: str) -> tuple[st
     elif len(used) > 1:
         warnings.append(
             f"only the first sheet is read, {first}. To read another, use --sheet, or in node.toml, under this data, "
-            f'set sheet = "{escape_unprintable(used[1])}"'
+            f"set {format_setting('sheet', used[1])}"
         )
     return used[0], sheets[used[0]], warnings
 

@@ -14,6 +14,7 @@ from appliance.aggregation.model_schema import Schema
 from appliance.analysis.statistics.conditions import Range, Value, format_value
 from appliance.analysis.statistics.option_parsing import parse_columns, parse_derived, parse_where
 from appliance.analysis.statistics.options import Options
+from appliance.common import toml_text
 from appliance.common.errors import OperatorError
 from appliance.tables.value_matching import listed_keys, normalize_value
 
@@ -119,8 +120,8 @@ def derived_errors(cohort: CohortOptions, model: Schema) -> Iterator[str]:
         values = [format_value(value) for value in cohort.levels(name)]
         lists_all = set(listed_keys(values)) <= set(listed_keys(_listed_values(name, model)))
         if is_number or (is_category and not lists_all):
-            listing = ", ".join(f'"{value}"' for value in values)
-            yield f"derived.{name}: is a category, so list its values: {key} = [{listing}]"
+            listing = toml_text.format_value(tuple(values))
+            yield f"derived.{name}: is a category, so list its values: {key} = {listing}"
 
     label_sources = set(map(normalize_value, cohort.sources(model.label)))
     feature_sources = set(map(normalize_value, source_columns(cohort, features)))

@@ -39,9 +39,10 @@ class ImageOptions(Section, frozen=True):
         group: a regular expression that finds the patient in an image's relative path, or the patients' column in a
             table of labels.
         label: the classes' column in a table of labels.
-        copies: with ``together``, an image's content decides its side of the split, and otherwise its path.
+        copies: with ``together``, an image's content decides its side of the split, and otherwise its path. A study
+            file's default is ``together``; only stored studies lack the key.
         batch_norm: ``frozen`` normalizes with the initial model's running statistics, also in training. ``adaptive``
-            estimates them again in each round. If unset, they follow the architecture's own momentum.
+            estimates them again in each round, and is the default.
         threshold: the probability from which the second of two classes is predicted. The default is the likelier class.
         last_layer: ``lda`` computes the last layer from summed statistics, before any training.
     """

@@ -40,6 +40,12 @@ class TabularNetwork(Tabular):
     noun = "a network"
     widens_interval = True
 
+    def default_options(self, study: Study) -> dict[str, object]:
+        is_regression = "label" in self.task.options and not self.task.options.get("classes")
+        if is_regression and study.privacy.epsilon is None:
+            return {"calibrate": True}
+        return {}
+
     def key_rules(self) -> KeyRules:
         rules = super().key_rules() | option_keys("hidden", "initialization")
         rules["task.options.calibrate"] = (_NEEDS_COVERAGE,)

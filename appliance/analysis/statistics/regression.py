@@ -56,6 +56,14 @@ _LARGE_MEAN_COUNT = 2
 _KEEP_ROWS = "move it from terms to require, or remove it if it is an interaction. That keeps the rows, as it must"
 
 
+class FitError(AnalysisError):
+    """A model can't be fitted. ``kind`` is the usual name of the cause, such as ``separation``."""
+
+    def __init__(self, kind: str, detail: str) -> None:
+        super().__init__(f"{kind}: {detail}")
+        self.kind = kind
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegressionPlan(Plan):
     """The plan of one fit, with the counts that have admitted it."""
@@ -416,20 +424,23 @@ def _explain_errors(fit: Sums[Fit], names: list[str], options: Options, *, has_i
         collinear = [names[index - intercepts] for index in error.indices]
         scope = "" if has_intercept else " within every site"
         if len(collinear) > 1 and options.version >= COLLINEAR_TERMS_VERSION:
-            raise AnalysisError(
-                f"collinearity: each of {', '.join(collinear)} is constant{scope}, or (almost) a linear combination "
-                f"of the terms before it; for each, {collinearity_remedy}"
+            raise FitError(
+                "collinearity",
+                f"each of {', '.join(collinear)} is constant{scope}, or (almost) a linear combination "
+                f"of the terms before it; for each, {collinearity_remedy}",
             ) from None
-        raise AnalysisError(
-            f"collinearity: {collinear[0]} is constant{scope}, or (almost) a linear combination "
-            f"of the terms before it; {collinearity_remedy}"
+        raise FitError(
+            "collinearity",
+            f"{collinear[0]} is constant{scope}, or (almost) a linear combination "
+            f"of the terms before it; {collinearity_remedy}",
         ) from None
     except DivergenceError as error:
         fastest_growing = int(np.argmax(error.growth[intercepts:]))
         name = names[fastest_growing]
-        raise AnalysisError(
-            f"separation: the estimate of {name} grows without limit. Alone or with other terms, it predicts the "
-            f"outcome of some rows perfectly; {separation_remedy}"
+        raise FitError(
+            "separation",
+            f"the estimate of {name} grows without limit. Alone or with other terms, it predicts the "
+            f"outcome of some rows perfectly; {separation_remedy}",
         ) from None
 
 

@@ -26,7 +26,7 @@ from appliance.analysis.statistics.methods import (
 )
 from appliance.analysis.statistics.model_counts import ModelCounts, count_model_rows, find_count_error
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.statistics.regression import RegressionPlan, describe_model, plan_regression
+from appliance.analysis.statistics.regression import FitError, RegressionPlan, describe_model, plan_regression
 from appliance.analysis.statistics.withholding import (
     TOO_FEW_FOR_MODEL,
     TOO_FEW_ROWS,
@@ -191,17 +191,23 @@ def _choose_groups(
     return Groups(counted.sizes, sets, is_remainder_safe, reason=TOO_FEW_FOR_MODEL, ungrouped_rows=ungrouped_rows)
 
 
+def _try_fit(plan: Plan) -> Sums[ResultTable | AnalysisError]:
+    try:
+        return (yield from plan.compute())
+    except AnalysisError as error:
+        return error
+
+
 def _fit_each(
     analysis: Regression, options: Options, counted: _Counted, withheld: Mapping[str, str], by: str | None
 ) -> Sums[ResultTable]:
     """Fit each group that is not withheld, and return one table. Raises AnalysisError if all these fits fail."""
-    parts = {label: with_error(plan.compute()) for label, plan in counted.plans.items() if label not in withheld}
+    parts = {label: _try_fit(plan) for label, plan in counted.plans.items() if label not in withheld}
     results = yield from together(parts)
     fits = {label: result for label, result in results.items() if isinstance(result, ResultTable)}
-    errors = {label: result for label, result in results.items() if isinstance(result, str)}
+    errors = {label: result for label, result in results.items() if isinstance(result, AnalysisError)}
     if errors and not fits:
-        first_error = next(iter(errors.values()))
-        raise AnalysisError(first_error)
+        raise next(iter(errors.values()))
 
     sizes = counted.sizes
     names = options.coefficients(analysis.terms)
@@ -215,8 +221,8 @@ def _fit_each(
     for label in sizes:
         if label not in fits:
             reason = withheld.get(label, TOO_FEW_FOR_MODEL)  # a site without rows is not listed as withheld
-            if label in errors:
-                reason, _, _ = errors[label].partition(":")
+            if error := errors.get(label):
+                reason = error.kind if isinstance(error, FitError) else str(error)
             warnings.append(f"No estimate for {label}: {reason}.")
     if by and withheld:
         warnings.append(repetition_warning(by))

@@ -13,6 +13,7 @@ import click
 
 from appliance.cli.shared.options import config_argument
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
@@ -29,9 +30,9 @@ _CONFIG_TOKEN = re.compile(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""")
 def find_local_bundle(study: Study, study_file: Path) -> Bundle | None:
     """Return the study's bundle if it is beside its file, and warn if it is outdated. Raises OperatorError."""
     if warning := changed_source_warning(study, study_file.parent, study_file.name):
-        text, _, command = warning.rpartition("\n")
+        text, command = warning
         click.echo(format_warning(text), err=True)
-        click.echo(f"  {command}{config_argument()}", err=True)  # unwrapped, so that it can be copied
+        click.echo(f"  {format_command(command)}{config_argument()}", err=True)  # unwrapped, so that it can be copied
     return read_study_bundle(study, study_file.parent)
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from appliance.common.data_problems import DataError
+from appliance.common.shell import format_command
+from appliance.common.toml_text import format_setting
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text
@@ -119,7 +121,9 @@ class LabelTable:
 
     def _missing_column(self, name: str) -> DataError:
         site_name = self._mapping.name_at_site(name) or name
-        remedy = f'name one in node.toml, columns = {{ "{name}" = "COLUMN" }}, or with --column "{name}=COLUMN"'
+        setting = format_setting("columns", {name: "COLUMN"})
+        option = format_command(["--column", f"{name}=COLUMN"])
+        remedy = f"name one in node.toml, {setting}, or with {option}"
         if name == "class":
             remedy = f"choose the label with study new --label COLUMN, or {remedy}"
 

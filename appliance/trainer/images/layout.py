@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.data_problems import DataError
+from appliance.common.shell import format_command
 from appliance.trainer.images.directory import SPLIT_NAME, format_examples
 
 _PATIENT = re.compile(r"(?i)(?<![a-z])((?:patient|subject|person|case|sub|pat)[ _-]?)[0-9]+")
@@ -82,7 +83,7 @@ def describe_patients(files: Sequence[str]) -> str:
 
     return (
         f"the paths seem to name patients ({format_examples(repeated, limit=3)}), whose images would both train and "
-        f"validate; set task.options.group, as study new --group '{pattern}' does"
+        f"validate; set task.options.group, as study new {format_command(['--group', pattern])} does"
     )
 
 

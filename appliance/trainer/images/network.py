@@ -46,11 +46,10 @@ def build_network(options: ImageOptions, weights: Path | None) -> nn.Module:
         is_trainable = key.startswith(head_prefix) or not options.freeze
         parameter.requires_grad_(is_trainable)
 
-    if options.batch_norm:
-        set_batch_norm_mode(network, options.batch_norm)
-        head = network.get_submodule(layer_names[-1])
-        if name.startswith(_FAN_OUT_HEADS) and isinstance(head, nn.Linear):
-            head.reset_parameters()  # a study without the key keeps its initial model
+    set_batch_norm_mode(network, options.batch_norm or "adaptive")
+    head = network.get_submodule(layer_names[-1])
+    if name.startswith(_FAN_OUT_HEADS) and isinstance(head, nn.Linear):
+        head.reset_parameters()
     return network
 
 

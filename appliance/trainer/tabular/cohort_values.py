@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_setting
 from appliance.tables.column_mapping import truncate_value
 from appliance.tables.report_lines import WarningLine, warning_line
 
@@ -34,7 +35,7 @@ def find_rare_selection(column: str, selected: Mapping[str, int], left_out: Coun
         text += f"; it leaves out {examples}"
 
     if left_out and 0 in selected.values():
-        example = f'values."{escape_unprintable(column)}" = {{ "CODE" = "VALUE" }}'
+        example = format_setting(("values", column), {"CODE": "VALUE"})
         text += f". If this site has another code for it, map that in node.toml, under this data: {example}"
     return RareSelection(text)
 

@@ -4,7 +4,7 @@ The guarantee needs each row to be read as a function of itself, the header, the
 rows may only warn, or reject the whole file.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -23,7 +23,6 @@ from appliance.tables.numeric_column import NumericColumn
 from appliance.tables.private_column import PrivateColumn
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
-from appliance.tables.text_encoding import encoding_error, is_ambiguous_in_cp1252
 from appliance.tables.total_rows import Mask
 from appliance.tables.value_matching import normalize_value
 from appliance.task_types.tabular_options import Options
@@ -137,19 +136,6 @@ class PrivateTable(Table):
             self.dates.add(name)
         self._column_warnings[index] = column.warnings
         return self._in_study_unit(name, column, column.to_numpy(pa.float64()))
-
-    def _validate_encoding(self, cells: Sequence[str], unlisted: Sequence[int], indices: NDArray[np.int64]) -> None:
-        if not self.file.legacy_rows:
-            return
-
-        ambiguous_cells = [position for position in unlisted if is_ambiguous_in_cp1252(cells[position])]
-        is_ambiguous = np.isin(indices, ambiguous_cells)
-        is_cp1252 = np.isin(np.flatnonzero(self.is_data), self.file.legacy_rows)
-        is_invalid = is_ambiguous & is_cp1252
-        if is_invalid.any():
-            location = self.location(int(is_invalid.argmax()))
-            message = str(encoding_error(location))
-            self.report_invalid(int(is_invalid.sum()), message)
 
     def report_invalid(
         self,

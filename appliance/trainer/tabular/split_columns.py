@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from appliance.common.data_problems import DataError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.toml_text import format_setting
 from appliance.tables.copies import MAX_DISTINCT_SHARE, count_copies
 from appliance.tables.equal_rows import count_distinct
 from appliance.tables.row_identity import row_hashes
@@ -78,5 +79,5 @@ def _describe_lacking(table: Table, columns: list[str]) -> str:
     names = ", ".join(columns)[:200]
     return escape_unprintable(
         f"{table.file.path} lacks {names} of split.columns. In node.toml, under this data, map each column or "
-        f'declare it absent: columns = {{ "{columns[0]}" = false }}'
+        f"declare it absent: {format_setting('columns', {columns[0]: False})}"
     )

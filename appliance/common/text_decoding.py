@@ -1,0 +1,59 @@
+"""Detects the encoding of a user's text file, with chardet."""
+
+import codecs
+from typing import NamedTuple
+
+_UNICODE_ENCODINGS = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")
+_CODE_PAGES = ("cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp932", "cp949", "gb18030")
+"""The common code pages of Windows. A table has too few words to choose among all encodings. In particular, chardet
+would take many Western tables for cp1250, so a Central European table must declare that."""
+_STATEFUL_ENCODINGS = ("iso2022", "hz", "utf-7")
+"""In these, one row can change how the following rows are read."""
+
+
+class DecodedText(NamedTuple):
+    """A file's text without a byte order mark, and Python's name of its encoding."""
+
+    text: str
+    encoding: str
+
+    @property
+    def is_unicode(self) -> bool:
+        """Whether the encoding is certain. Any other one is a guess, which the user must be told."""
+        return is_unicode(self.encoding)
+
+
+def detect_encoding(content: bytes) -> str | None:
+    """Return Python's name of the encoding of a text, whose end may be cut off; None if no encoding fits."""
+    import chardet  # noqa: PLC0415 - most commands read no such file
+
+    result = chardet.detect(
+        content,
+        max_bytes=len(content) + 1,
+        include_encodings=_UNICODE_ENCODINGS + _CODE_PAGES,
+        no_match_encoding=None,
+        prefer_superset=False,
+        compat_names=False,
+    )
+    return result["encoding"]
+
+
+def decode_text(content: bytes) -> DecodedText:
+    """Decode a whole file. Raises UnicodeError."""
+    encoding = detect_encoding(content)
+    if encoding is None:
+        raise UnicodeError("the content is not text in a known encoding")
+    return DecodedText(text=content.decode(encoding), encoding=encoding)
+
+
+def is_unicode(encoding: str) -> bool:
+    return encoding in _UNICODE_ENCODINGS
+
+
+def is_supported_encoding(name: str) -> bool:
+    """Return whether a dataset may declare this encoding."""
+    try:
+        "a".encode(name)  # unlike ``codecs.lookup``, this rejects codecs such as base64
+    except (LookupError, ValueError):
+        return False
+    return not codecs.lookup(name).name.startswith(_STATEFUL_ENCODINGS)
