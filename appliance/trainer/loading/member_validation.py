@@ -85,10 +85,12 @@ def _takes_batch(method: object) -> bool:
 
 def _removed_name_error(task: Task, removed: str, successor: str) -> OperatorError:
     return OperatorError(
-        f"the task {task.name} defines {removed}, which Task no longer has; rename it to {successor} (or to any other "
-        "name, if it serves your own code), and start a new study with that code"
+        f"the task {task.name} defines {removed}, which Task no longer has",
+        remedy=f"rename it to {successor} (or to any other name, if it serves your own code), and start a new study",
     )
 
 
 def _invalid_member_error(task: Task, name: str, expected: str) -> OperatorError:
-    return OperatorError(f"the task {task.name}: {name} must be {expected}; correct it, or rename your own attribute")
+    return OperatorError(
+        f"the task {task.name}: {name} must be {expected}", remedy="correct it, or rename your own attribute"
+    )

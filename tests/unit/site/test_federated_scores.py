@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader
 from appliance.common.errors import OperatorError
 from appliance.federation.runtime.work_results import local_counts
 from appliance.protocol.model_metadata import MAX_LOSS
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from p2pfl_node import declare_operators, federate, federate_trainer
 from tests.unit.site.one_site_study import OneSiteStudy
 
@@ -31,9 +30,9 @@ SIZES = {"train_samples": 50, "val_samples": 50}
 class ClassifierStudy(OneSiteStudy):
     """Its orders have the classes and the metrics of its initial model."""
 
-    def __init__(self, folder, protocol=PROTOCOL_VERSION):
+    def __init__(self, folder):
         super().__init__(folder, [1, 2])
-        self.outputs = {"protocol": protocol}
+        self.outputs = {}
         assign = self.node.assign
         self.node.assign = lambda order: assign(msgspec.structs.replace(order, **self.outputs))
 
@@ -114,15 +113,6 @@ def test_persons_reach_the_nodes_minimum_counts(tmp_path):
     report = study.assignment.data_report
     assert report.has_small_class
     assert report.state.rows_per_person >= report.rows_per_person > 10
-
-
-def test_earlier_protocol_gets_only_means_and_a_notice(tmp_path):
-    study = ClassifierStudy(tmp_path, protocol=6)
-    run_loop(study, lambda: {"logits": INPUTS[:, 0], "targets": TARGETS})
-
-    assert study.metrics.accuracy == pytest.approx(((INPUTS[:, 0] > 0) == TARGETS).float().mean())
-    assert study.metrics.auroc is None
-    assert "scores-unused" in study.assignment.notices
 
 
 def test_nan_after_valid_scores_counts_as_a_diverged_model(tmp_path):

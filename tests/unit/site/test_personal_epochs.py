@@ -8,7 +8,6 @@ from torch import nn
 
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
-from appliance.protocol.versioning import SCORES_VERSION
 from appliance.site.own_model import OWN_MODEL_VARIABLE
 from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.work_orders import FinalModel
@@ -90,7 +89,7 @@ def test_both_models_have_the_accuracy_of_the_scores_as_the_rounds_do(tmp_path, 
     targets = torch.arange(40) % 2
     script = Script()
     script.evaluate = lambda: {"logits": torch.eye(2)[targets], "targets": targets, name: 0.25, "auroc": 0.5}
-    with OneSiteStudy(tmp_path, [1, 2, 3], order={"protocol": SCORES_VERSION, "classes": 2}).running() as study:
+    with OneSiteStudy(tmp_path, [1, 2, 3], order={"classes": 2}).running() as study:
         script.run(**study.arguments)
 
     gain = study.node.evaluations.get("s").gain

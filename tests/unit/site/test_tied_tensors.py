@@ -23,10 +23,11 @@ def tied_network():
     return network.state_dict()
 
 
-@pytest.mark.parametrize(("may_tie", "tensors"), [(True, 1), (False, 2)])
-def test_update_has_the_tensors_of_the_model_and_the_script_gets_all_names(may_tie, tensors):
+@pytest.mark.parametrize(("is_stored_tied", "tensors"), [(True, 1), (False, 2)])
+def test_update_has_the_tensors_of_the_model_and_the_script_gets_all_names(is_stored_tied, tensors):
     first = tied_network()
-    base = ProgramModel(first).initial_model(b"", may_tie=may_tie)
+    copies = {name: tensor.clone() for name, tensor in first.items()}
+    base = ProgramModel(first if is_stored_tied else copies).initial_model(b"")
     other_site = ProgramModel(tied_network())
 
     assert (other_site.weights(base)["1.weight"] == first["1.weight"].numpy()).all()

@@ -319,3 +319,9 @@ def test_work_from_next_warns_of_a_statistic_that_the_study_lacks(node, site, ca
     node.assign(order(node))
     next(site.work(statistics=["w"]))
     assert [record.levelname for record in caplog.records if "statistic w" in record.message] == ["WARNING"]
+
+
+def test_removed_parameter_first_is_rejected_with_its_successor(tmp_path):
+    with Site(tmp_path / "socket") as site, pytest.raises(OperatorError) as raised:
+        site.work(first=weights(0))
+    assert "initial=" in raised.value.remedy

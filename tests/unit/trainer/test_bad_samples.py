@@ -182,9 +182,7 @@ def test_nan_that_network_handles_is_valid_even_if_model_diverges():
     diverged = trainer.evaluate_shared(huge_model(trainer)).metrics()
     assert (diverged.loss, diverged.accuracy, diverged.samples) == (MAX_LOSS, 0, 200)
     with pytest.raises(OperatorError, match=r"round 2 diverged.*learning_rate"):
-        Trainer(Training(learning_rate=1e30), task).train(
-            trainer.initial_model(), round=39, study_round=2, stop=threading.Event()
-        )
+        Trainer(Training(learning_rate=1e30), task).train(trainer.initial_model(), round=2, stop=threading.Event())
 
 
 def test_divergence_is_recognized_if_loss_rejects_nan():

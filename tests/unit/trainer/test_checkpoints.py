@@ -6,7 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Monotonic, compute_digest
@@ -20,7 +19,7 @@ from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.process.study_session import Session
 from appliance.trainer.process.unfinished_work import open_store
 from appliance.trainer.trainer import Trainer
-from appliance.trainer.training.checkpoint import Checkpoint, CheckpointStore
+from appliance.trainer.training.checkpoint import Checkpoint
 
 SETTINGS = Training(epochs=3, batch_size=10)
 BATCHES = 3 * 8
@@ -63,7 +62,7 @@ class Site:
                 return ending
             return ""
 
-        order = WorkOrder("train", round_, compute_digest(self.base), self.study, schedule_round=self.own_round)
+        order = WorkOrder("train", round_, compute_digest(self.base), self.study, study_round=self.own_round or round_)
         trained = self.session.execute(order, lambda: self.base, report)
         self.weights = b"" if trained is None else trained.weights
         return trained is not None
@@ -131,17 +130,10 @@ def test_paused_training_starts_over_when_checkpoints_are_disabled(tmp_path: Pat
     assert site.weights == uninterrupted
 
 
-@pytest.mark.parametrize("is_from_release_0_5", [False, True])
-def test_stopped_training_resumes_after_another_study(tmp_path, uninterrupted, is_from_release_0_5) -> None:
+def test_stopped_training_resumes_after_another_study(tmp_path, uninterrupted) -> None:
     site = Site(tmp_path)
     site.own_round = 1
     assert not site.train(7, after=11, ending="stop")
-    if is_from_release_0_5:
-        own = site.store.load()
-        header = replace(own.header, training=replace(own.header.training, round=7))
-        CheckpointStore(tmp_path / "checkpoint").save(header, own.tensors)
-        site.store.delete()
-        assert not site.train(7, after=1)
 
     assert not Site(tmp_path, Training(epochs=2, batch_size=10)).train(7, after=3)
     assert site.train(8)

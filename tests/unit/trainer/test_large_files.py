@@ -13,7 +13,6 @@ from appliance.protocol.model_metadata import TensorLayout
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
-from appliance.trainer.process import unfinished_work
 from appliance.trainer.process.unfinished_work import StoredResult, load_result, save_result, training_id
 from appliance.trainer.training import checkpoint
 from appliance.trainer.training.checkpoint import CheckpointHeader, CheckpointStore, parse_tensors, serialize_tensors
@@ -21,9 +20,9 @@ from appliance.trainer.training.local_layer_store import LocalLayerStore
 
 LARGE_BYTES = 2**32 + 4096
 STUDY = Study("s")
-ORDER = WorkOrder("train", 1, compute_digest(b"base"), STUDY)
+ORDER = WorkOrder("train", 1, compute_digest(b"base"), STUDY, study_round=1)
 RESULT = StoredResult(started_at=1.0, config=compute_digest(b"config"), weights=b"weights", samples=7, counts=b"counts")
-HEADER_OF_0_6 = CheckpointHeader(training=training_id(ORDER, compute_digest(b"private result")), epoch=0, batches=0)
+INLINE_HEADER = CheckpointHeader(training=training_id(ORDER, compute_digest(b"private result")), epoch=0, batches=0)
 
 
 @pytest.fixture
@@ -40,20 +39,17 @@ def large_array():
     return array
 
 
-def test_result_that_fits_has_the_form_of_release_0_6(tmp_path):
+def test_result_that_an_earlier_release_stored_inline_is_read(tmp_path):
     store = CheckpointStore(tmp_path)
-    save_result(store, ORDER, RESULT)
-    assert (store.load().header, store.load().tensors) == (HEADER_OF_0_6, msgspec.msgpack.encode(RESULT))
+    store.save(INLINE_HEADER, msgspec.msgpack.encode(RESULT))
     assert load_result(store, ORDER) == RESULT
 
 
-def test_result_that_exceeds_a_field_is_read_only_for_its_round_and_not_by_release_0_6(tmp_path, monkeypatch):
-    monkeypatch.setattr(unfinished_work, "_MAX_FIELD_BYTES", 3)
+def test_result_is_read_only_for_its_round(tmp_path):
     store = CheckpointStore(tmp_path)
     save_result(store, ORDER, RESULT)
     assert load_result(store, ORDER) == RESULT
-    assert load_result(store, msgspec.structs.replace(ORDER, round=2)) is None
-    assert store.load().header != HEADER_OF_0_6
+    assert load_result(store, msgspec.structs.replace(ORDER, study_round=2)) is None
 
 
 def test_checkpoint_sends_heartbeats_while_it_is_hashed_written_and_verified(tmp_path, monkeypatch):
@@ -61,7 +57,7 @@ def test_checkpoint_sends_heartbeats_while_it_is_hashed_written_and_verified(tmp
     store = CheckpointStore(tmp_path)
     tensors = bytes(range(250)) * 40
     heartbeats = []
-    store.save(HEADER_OF_0_6, tensors, heartbeat=lambda: heartbeats.append("save"))
+    store.save(INLINE_HEADER, tensors, heartbeat=lambda: heartbeats.append("save"))
     assert store.load(heartbeat=lambda: heartbeats.append("load")).tensors == tensors
     assert heartbeats == 20 * ["save"] + 10 * ["load"]
 
@@ -79,7 +75,7 @@ class TestAbove4Gib:
     def test_checkpoint_is_stored(self, directory):
         array = large_array()
         layout = (TensorLayout(name="w", dtype="F32", shape=array.shape),)
-        CheckpointStore(directory).save(HEADER_OF_0_6, *serialize_parts({"w": array}, layout))
+        CheckpointStore(directory).save(INLINE_HEADER, *serialize_parts({"w": array}, layout))
         stored = parse(CheckpointStore(directory).load().tensors, layout)
         assert stored["w"][-1] == 7
 

@@ -6,9 +6,8 @@ import torch
 from sklearn.metrics import f1_score, roc_auc_score
 
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.site_reports import build_report, is_permitted
+from appliance.aggregation.site_reports import build_report
 from appliance.protocol.model_metadata import Norms
-from appliance.protocol.settings import Privacy
 from appliance.trainer.tensors.classification import binary_cross_entropy
 
 
@@ -60,5 +59,3 @@ def test_rare_label_leaves_a_sites_average_once_all_members_can_read_that():
     report = build_report(1000, counts, norms)
     assert report.metrics.auroc == pytest.approx(frequent.metrics().auroc, abs=0.005)
     assert report.metrics.averaged_labels == 2
-    assert not is_permitted(report, Privacy("sum"), protocol=4)
-    assert is_permitted(build_report(1000, counts, norms, protocol=4), Privacy("sum"), protocol=4)

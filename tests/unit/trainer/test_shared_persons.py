@@ -71,32 +71,10 @@ def test_ordinary_repeats_keep_all_rows(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("order_fields", [{"protocol": 6}, {"limits_rows_per_person": True}])
-def test_earlier_study_keeps_the_limit_and_reports_nothing_new(tmp_path, order_fields):
+def test_many_repeats_keep_all_rows_and_report_their_bound(tmp_path):
     site = ChangingSite(tmp_path, held_out=0.3, data={"id": "patient"}, privacy={"site_metrics": "shared"}, split=GROUP)
-    site.order_fields = order_fields
-    assert 0 < shared_counts(site, visits(100, each=12)).cases < site.validation.total()
-    assert not site.session.data.report.state.rows_per_person
-
-    site.order_fields = {}
-    assert shared_counts(site, None).cases == site.validation.total()
+    assert shared_counts(site, visits(100, each=12)).cases == site.validation.total()
     assert site.session.data.report.state.rows_per_person == 16
-
-
-@pytest.mark.parametrize("rounds_count", [False, True])
-def test_limited_class_with_ten_rows_has_ten_persons(rounds_count):
-    rng = np.random.default_rng(0)
-    for _ in range(200):
-        count = rng.integers(1, 60)
-        persons = np.repeat(np.arange(count), rng.integers(1, rng.choice([2, 4, 25]), count))
-        labels = (rng.random(count) < rng.random())[persons].astype(np.int64)
-
-        selected = select_shared(validating(persons, labels), 10, rounds_count=rounds_count, is_limited=True)
-
-        assert not len(selected) or len(set(persons[selected])) >= 10
-        for label in (0, 1):
-            rows = selected[labels[selected] == label]
-            assert len(set(persons[rows])) >= min(len(rows), 10)
 
 
 def test_site_with_all_rows_names_class_metrics_only_of_ten_persons():
@@ -150,8 +128,7 @@ def test_bins_of_a_sites_calibration_have_ten_persons_of_each_class():
 
 
 @pytest.mark.parametrize("rounds_count", [False, True])
-@pytest.mark.parametrize("is_limited", [False, True])
-def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count, is_limited):
+def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count):
     rng = np.random.default_rng(0)
     for _ in range(60):
         persons = []
@@ -159,9 +136,8 @@ def test_published_bins_of_the_pooled_calibration_have_ten_persons(rounds_count,
         for site, count in enumerate(rng.integers(5, rng.choice([30, 400]), 3)):
             own = np.repeat(np.arange(count), rng.integers(1, rng.choice([3, 25]), count))
             task = validating(own, own % 2)
-            selected = select_shared(task, 10, rounds_count=rounds_count, is_limited=is_limited)
-            if not is_limited:
-                bound = max(bound, count_persons(task, selected).shared_bound)
+            selected = select_shared(task, 10, rounds_count=rounds_count)
+            bound = max(bound, count_persons(task, selected).shared_bound)
             persons += (own[selected] + 1000 * site).tolist()
         if not persons:
             continue

@@ -10,7 +10,6 @@ from appliance.aggregation.serialization import parse
 from appliance.protocol.settings import Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
-from appliance.protocol.versioning import required_features
 from appliance.trainer.privacy.accounting import calibrate_plan, full_budget_sigma
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
@@ -143,9 +142,3 @@ def test_privacy_plan_accounts_for_the_steps_that_are_taken():
 )
 def test_contradictory_key_is_rejected(training, key):
     assert find_study_error(Study("s", training=training)).startswith(f"training.{key}: ")
-
-
-@pytest.mark.parametrize("key", KEYS)
-def test_key_needs_protocol_6(key):
-    study = Study("s", training=Training(**{key: KEYS[key]}))
-    assert required_features(study) == {f"training.{key}": 6}

@@ -17,7 +17,6 @@ from appliance.protocol.model_metadata import Norms
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
-from appliance.protocol.versioning import required_features
 from appliance.sdk.review.builder import build_review
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.process.shared_status import SharedStatus
@@ -35,11 +34,10 @@ USUAL = Study("s", task=TaskSettings("script"), rounds=Rounds(last=2), privacy=S
 STUDY = replace(USUAL, privacy=LOWER)
 
 
-def test_key_needs_own_code_no_epsilon_and_protocol_5():
+def test_key_needs_own_code_and_no_epsilon():
     assert find_study_error(STUDY) == ""
     assert find_study_error(replace(STUDY, task=TaskSettings())).startswith(KEY)
     assert find_study_error(replace(STUDY, privacy=replace(LOWER, epsilon=1.0))).startswith(KEY)
-    assert required_features(STUDY)[KEY] == 5
     assert b"min_validation" not in msgspec.json.encode(USUAL)
 
 

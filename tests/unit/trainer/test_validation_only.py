@@ -58,7 +58,7 @@ def test_result_and_schedule_do_not_depend_on_cluster_round(open_session):
     seen = set()
     session = open_session(CustomTask(LINEAR, schedule=lambda round_, _: seen.add(round_) or 1.0), "bank")
     session.trainer.dry_run(session.trainer.initial_model())
-    first, later = (execute(session, "train", round_, study_round=1, schedule_round=1) for round_ in (1, 39))
+    first, later = (execute(session, "train", round_, study_round=1) for round_ in (1, 39))
     assert first == later
     assert seen == {1}
 

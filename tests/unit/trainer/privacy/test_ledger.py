@@ -121,8 +121,8 @@ def test_update_is_not_released_if_ledger_write_fails(tmp_path: Path, monkeypatc
         train(site)
 
 
-def test_ledger_format_is_readable_by_version_0_1(tmp_path: Path) -> None:
-    """Version 0.1 rejects unknown fields, and a site that downgrades must not lose its record of spent privacy."""
+def test_ledger_format_is_readable_by_the_previous_release(tmp_path: Path) -> None:
+    """Release 0.8 rejects unknown fields, and a site that downgrades must not lose its record of spent privacy."""
     train(trainer(tmp_path))
     (entry,) = msgspec.json.decode((tmp_path / "points.json").read_bytes()).values()
     assert entry.keys() <= {"study", "spent", "handed_in", "answers"}

@@ -8,13 +8,14 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
+from appliance.aggregation.column_counts import ColumnCounts
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.noisy_columns import private_column_counts
 from appliance.trainer.privacy.noisy_statistics import can_report_evaluation
-from appliance.trainer.privacy.quantile_search import private_column_sums
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.tabular.task import tabular
 from appliance.trainer.task import Samples
@@ -69,40 +70,25 @@ def test_outlier_has_bounded_effect_on_evaluation_statistics(tmp_path: Path, mon
     assert abs(shared[0].loss - shared[1].loss) <= 10_000_001, "in millionths; the loss is clipped to [-5, 5]"
 
 
-@pytest.mark.parametrize(("mean", "std"), [(0.0, 1.0), (2005.0, 8.0), (-3e6, 1e5), (0.02, 0.001)])
-def test_private_column_statistics_are_accurate_at_any_scale(mean: float, std: float) -> None:
-    random = np.random.default_rng(3)
-    table = random.normal(mean, std, (20_000, 3)).astype(np.float32)
-    table[::4, 1] = np.nan
-    table[5] = 3e38, -3e38, np.inf
-    sums = private_column_sums(table, plan(20_000), SecureRandom())
-    values, missing, means, spreads = sums.decode_like(sums.encode()).pooled_statistics()
-    assert values == pytest.approx([20_000, 15_000, 20_000], abs=600)
-    assert values + missing == pytest.approx([20_000] * 3, abs=600)
-    assert means == pytest.approx([mean] * 3, abs=0.15 * std)
-    assert spreads == pytest.approx([std] * 3, rel=0.15)
-
-
-def test_column_with_too_few_values_is_reported_as_empty() -> None:
-    sums = private_column_sums(np.full((20_000, 1), np.nan, np.float32), plan(20_000, sigma=0.001), SecureRandom())
-    assert sums.columns == ((0, 20_000, 0, 0),)
-
-
 def test_column_with_known_bounds_is_accurate_with_few_rows() -> None:
     random = np.random.default_rng(3)
     table = np.column_stack([random.normal(size=2000), random.normal(40_000, 10_000, 2000)]).astype(np.float32)
-    sums = private_column_sums(table, plan(2000), SecureRandom(), (0.0, 100_000.0))
+    sums = private_column_counts(table, ColumnCounts.zeros(2, 0), plan(2000), SecureRandom(), (0.0, 100_000.0)).bounded
     values, missing, means, spreads = sums.decode_like(sums.encode()).pooled_statistics()
-    assert (values[1], missing[1]) == (2000, 0)
-    assert means[1] == pytest.approx(40_000, abs=3000)
-    assert 5000 < spreads[1] < 20_000
+    assert (values[0], missing[0]) == (2000, 0)
+    assert means[0] == pytest.approx(40_000, abs=3000)
+    assert 5000 < spreads[0] < 20_000
 
 
 def test_value_outside_bounds_is_clipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
     usual, outlier = np.full((2000, 1), 5, np.float32), np.full((2000, 1), 5, np.float32)
+    empty = ColumnCounts.zeros(1, 0)
     usual[7], outlier[7] = 10, 1e30
-    shared = [private_column_sums(table, plan(2000), SecureRandom(), (0.0, 10.0)) for table in (usual, outlier)]
+    shared = [
+        private_column_counts(table, empty, plan(2000), SecureRandom(), (0.0, 10.0)).bounded
+        for table in (usual, outlier)
+    ]
     assert shared[0] == shared[1]
 
 

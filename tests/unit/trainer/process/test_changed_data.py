@@ -32,6 +32,7 @@ class Site:
         self.first = self.execute("train", self.base)
 
     def execute(self, kind, base, round_=1, *, is_taken=True, **fields):
+        fields.setdefault("study_round", round_)
         order = WorkOrder(kind, round_, base and compute_digest(base), self.study, **fields)
         datasets = {"rows": Data("table", self.table)}
         watch = DatasetWatch("rows", lambda: datasets)
@@ -66,12 +67,12 @@ def test_repeated_round_fails_until_the_table_is_restored(tmp_path):
 def test_result_that_the_node_may_lack_is_sent_again_after_an_export(tmp_path, rows, is_taken):
     site = Site(tmp_path)
     export(site.table, rows)
-    result = site.execute("train", site.first.weights, 2, schedule_round=2, is_taken=is_taken)
+    result = site.execute("train", site.first.weights, 2, study_round=2, is_taken=is_taken)
     state = site.report.state
     export(site.table, 320)
-    assert site.execute("train", site.first.weights, 5, schedule_round=2) == result
+    assert site.execute("train", site.first.weights, 5, study_round=2) == result
     assert site.report.state == state
-    assert site.execute("train", result.weights, 6, schedule_round=3).samples > result.samples
+    assert site.execute("train", result.weights, 6, study_round=3).samples > result.samples
 
 
 def test_final_evaluation_of_a_repeated_model_sends_the_earlier_statistics(tmp_path):

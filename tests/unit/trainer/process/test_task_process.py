@@ -7,7 +7,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from aiohttp import web
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import with_metadata
@@ -17,7 +16,6 @@ from appliance.config import template
 from appliance.config.config import load
 from appliance.consent.approvals import Approvals
 from appliance.federation.storage.evaluations import LocalEvaluation
-from appliance.node.api import site_server
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.settings import Machine, Privacy, Rounds, StudiesSettings, TaskSettings, Training
@@ -151,23 +149,6 @@ def test_trainer_enforces_approval_independently_of_node(trainer: TrainerProcess
     trainer.approvals.remove(longer)
     with pytest.raises(OperatorError, match=NOT_APPROVED):
         trainer.node.wait_for_result(assignment)
-
-
-@pytest.fixture
-def node_without_device_route(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def not_found(*_: object) -> web.Response:
-        raise web.HTTPNotFound
-
-    monkeypatch.setattr(site_server._Handlers, "_put_device", not_found)
-
-
-@pytest.mark.release
-def test_trainer_works_for_older_node_and_logs_its_device(
-    node_without_device_route: None, trainer: TrainerProcess
-) -> None:
-    trainer.approvals.add(trainer.study, "alice")
-    assert trainer.execute("train", trainer.store_model(trainer.execute("first"))).samples == 40
-    assert trainer.log.read_text().count("uses the device") == 1
 
 
 @pytest.mark.release
