@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.trainer.flower.plan import ALL_SITES, Message, RecordedRound, Recording, differing_keys
 
 _REPLACE = "To use ours instead, change the app to FedAvg, and set aggregation.strategy in the study"
@@ -80,9 +81,10 @@ def _require_identifiable_weight(weight_key: str, attempts: Sequence[Recording])
     """Raise OperatorError if the metric was the same in all replies, so that equal weights fit just as well."""
     with_results = [attempt for attempt in attempts if _rounds_with_results(attempt)]
     if all(weight_key in attempt.get("kept_integers", []) for attempt in with_results):
+        option = format_command(["--accept", weight_key])
         raise OperatorError(
-            f"with --accept {weight_key}, all replies have the same {weight_key}, so it is unknown whether that "
-            "weights the updates; let the ServerApp run with any value of it"
+            f"with {option}, all replies have the same {weight_key}, so it is unknown whether that weights the updates",
+            remedy="let the ServerApp run with any value of it",
         )
 
 
@@ -193,9 +195,10 @@ def common_messages(runs: Sequence[Recording], sites: int, accepted: Collection[
 
     if keys := causes.keys() - accepted:
         key = min(keys)
+        option = format_command(["--accept", key])
         raise OperatorError(
-            f"the config value {key} depends on {causes[key]}; to give all sites the values of one synthetic run, add "
-            f"--accept {key}"
+            f"the config value {key} depends on {causes[key]}",
+            remedy=f"to give all sites the values of one synthetic run, add {option}",
         )
     return first_rounds
 

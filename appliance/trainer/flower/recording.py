@@ -47,7 +47,7 @@ from appliance.trainer.flower.plan import (
     scalar_metrics,
 )
 from appliance.trainer.flower.synthetic import SyntheticReplies
-from appliance.trainer.flower.write_protection import ADVICE, may_be_denied_write, protect_files
+from appliance.trainer.flower.write_protection import ADVICE, ReadOnlyError, may_be_denied_write, protect_files
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 from appliance.trainer.programs.failures import locate_failure
 
@@ -449,7 +449,7 @@ def main(run: str, sites: str, attempt: str = "[]") -> None:
         app.run_server(grid)
     except Exception as error:
         may_be_write = False
-        if has_intercepted_writes is not None and ADVICE not in str(error):
+        if has_intercepted_writes is not None and not isinstance(error, ReadOnlyError):
             may_be_write = has_intercepted_writes() or may_be_denied_write(error)
 
         if grid.round or grid.recipients["evaluate"]:

@@ -37,6 +37,10 @@ _ENTRY_EVENTS = {
 """The audit events that change directory entries, with the positions of each path and of its ``dir_fd``."""
 
 
+class ReadOnlyError(PermissionError):
+    """A write that was denied here. Its message has ``ADVICE``."""
+
+
 def protect_files(scratch: Path, *others: Path) -> Callable[[], bool]:
     """Let this process change files only in these directories, for the rest of its life.
 
@@ -96,7 +100,7 @@ def _deny_writes(writable: Sequence[Path], denied: set[Path], event: str, argume
             continue
         if "__pycache__" not in path.parts:  # imports work without it
             denied.add(path)
-        raise PermissionError(errno.EACCES, f"{path} is read-only. {ADVICE}")
+        raise ReadOnlyError(errno.EACCES, f"{path} is read-only. {ADVICE}")
 
 
 def _changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:

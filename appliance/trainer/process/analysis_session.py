@@ -13,7 +13,7 @@ from appliance.aggregation.serialization import serialize
 from appliance.analysis.run import Run
 from appliance.analysis.statistics.disclosure import sums_diagnostics
 from appliance.analysis.statistics.option_parsing import parse_options
-from appliance.analysis.versions import VERSION, analysis_fingerprint, find_version
+from appliance.analysis.versions import analysis_fingerprint
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.consent.privacy_limit import find_budget_conflict
@@ -68,7 +68,6 @@ class AnalysisSession:
     """Executes the work orders of one analysis. The caller must have checked that the study is approved.
 
     Attributes:
-        analysis: the analysis, in the version of the latest order.
         fingerprint: identifies the analysis, and must match at all sites.
     """
 
@@ -97,8 +96,6 @@ class AnalysisSession:
         self._node = node
         self._watch = watch
         self._has_earlier_approval = has_earlier_approval
-        self._code_dir = code_dir
-        self._version = VERSION
         self.analysis = load_analysis(study.task, code_dir)
         self.fingerprint = analysis_fingerprint(study.task)
 
@@ -170,7 +167,7 @@ class AnalysisSession:
         study = self._study
         reading = contextlib.nullcontext() if self._watch is None else self._watch.reading()
         with reading:
-            rows = load_rows(study.task, self._data, self._version)
+            rows = load_rows(study.task, self._data)
         rows.site = self._node
         log.info(
             "study %s (%s) uses %d rows of the data %s: %s",
@@ -183,27 +180,17 @@ class AnalysisSession:
         return rows
 
     def _read_order(self, order: WorkOrder, fetch: Callable[[], bytes]) -> Transcript:
-        """Validate an order, switch to its version of the analysis, and return the transcript of the sums so far."""
+        """Validate an order, and return the transcript of the sums so far."""
         name = self._study.name
         if order.study != self._study or order.kind not in (INITIAL_MODEL, ANALYSIS_ROUND):
             raise OperatorError(f"the study {name} is an analysis, and has no work of the kind {order.kind}")
 
-        if order.task:
-            version = find_version(self._study.task, order.task)
-        else:
-            version = VERSION
-        if version is None:
+        if order.task not in ("", self.fingerprint):
             raise OperatorError(
                 f"the study {name} uses {order.task}, but this site has {self.fingerprint}; install the same release "
                 "at all sites"
             )
-        self._require_reviewed_sums(version)
-
-        if version != self._version:
-            self.analysis = load_analysis(self._study.task, self._code_dir, version)
-            self._state = None
-            self._version = version
-            self.fingerprint = analysis_fingerprint(self._study.task, version)
+        self._require_reviewed_sums()
 
         if order.kind == INITIAL_MODEL:
             return Transcript(study=self._study.digest)
@@ -212,13 +199,13 @@ class AnalysisSession:
             raise OperatorError(f"the totals that the node sent are not those of the study {name}")
         return transcript
 
-    def _require_reviewed_sums(self, version: int) -> None:
+    def _require_reviewed_sums(self) -> None:
         """Raise OperatorError if a repeated study would sum more than the review of an earlier release has listed."""
         study = self._study
         if not task_type(study.task).declares_totals or not self._has_earlier_approval(study):
             return
 
-        if sums_diagnostics(parse_options(study.task.options, version)):
+        if sums_diagnostics(parse_options(study.task.options)):
             raise OperatorError(
                 f"this site approved the study {study.name} with release 0.4 or earlier, which summed less for ph_test "
                 f"and poisson; end that approval (p2pfl-node study refuse {study.name}), then review and approve or "

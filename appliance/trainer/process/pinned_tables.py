@@ -38,8 +38,7 @@ def _pin(path: Path, snapshot: FileSnapshot) -> Iterator[Path]:
         try:
             yield link
         except OperatorError as error:
-            error.args = (str(error).replace(str(link), str(path)),)
-            raise
+            raise error.with_original_paths(str(path), str(link)) from None
         finally:
             status = os.fstat(file.fileno())
             inode, size, modified_ns, _ = snapshot.files[str(path)]  # a replacement alters the change time

@@ -22,7 +22,7 @@ def plain(network, **hooks):
     return Trainer(SETTINGS, CustomTask(network, classes=4, **hooks))
 
 
-def network(function, initial=nn.Identity, last=linear):
+def network(function, first=nn.Identity, last=linear):
     return lambda: nn.Sequential(first(), Call(linear(), function), last())
 
 

@@ -210,10 +210,8 @@ def test_table_is_read_by_the_rules_with_which_the_study_started(site):
         site.execute("first", analysis_fingerprint(site.study.task))
 
 
-@pytest.mark.parametrize(
-    ("method", "version", "is_refused"), [("poisson", 3, True), ("poisson", 2, False), ("linear", 3, False)]
-)
-def test_approval_of_release_0_4_does_not_cover_further_sums(site, method, version, is_refused):
+@pytest.mark.parametrize(("method", "is_refused"), [("poisson", True), ("linear", False)])
+def test_approval_of_release_0_4_does_not_cover_further_sums(site, method, is_refused):
     options = {"numbers": ["a", "b"], "analyses": [{"method": method, "outcome": "a", "terms": ["b"]}]}
     task = TaskSettings("statistics", "t", options=options, kind="analysis")
     site.study = Study("paper", task=task, privacy=Privacy(exchange="sum"))
@@ -230,6 +228,6 @@ def test_approval_of_release_0_4_does_not_cover_further_sums(site, method, versi
 
     if is_refused:
         with pytest.raises(OperatorError, match="study refuse paper"):
-            site.execute("first", analysis_fingerprint(task, version))
+            site.execute("first", analysis_fingerprint(task))
         earlier_approvals.clear()
-    assert site.execute("first", analysis_fingerprint(task, version))
+    assert site.execute("first", analysis_fingerprint(task))
