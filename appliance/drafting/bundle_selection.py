@@ -1,12 +1,12 @@
 """Selects the files of a new bundle, without those that Git ignores."""
 
 import itertools
-import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from appliance.drafting.git_ignore import IgnoreRules
+from appliance.common.shell import format_command
+from appliance.drafting.git_ignore import IgnoreRules, is_kept_out_of_git
 from appliance.study_setup.bundle_files import collect_files, is_code
 from appliance.trainer.programs.module_names import find_imports
 
@@ -34,29 +34,34 @@ def select_files(
     """Select the files of ``source`` for the study file ``out``; see ``collect_files``. Raises OperatorError.
 
     Args:
-        entry: the file from which the code starts. If Git ignores it, Git's rules say nothing about this code.
+        entry: the file from which the code starts, which is always selected. If the project keeps that file out of Git,
+            Git's rules say nothing about this code.
     """
-    rules = IgnoreRules(source)
-    if rules.ignores(entry):
+    if is_kept_out_of_git(source, entry):
         files, omitted = collect_files(source, include, out, excluded)
         report = [("git", f"ignores {entry} itself, so the bundle takes ignored files too")]
         return Selection(files=files, omitted=omitted, report=report)
 
-    files, left_out = collect_files(source, include, out, excluded, is_ignored=rules.ignores)
+    rules = IgnoreRules(source)
+
+    def is_ignored(name: str) -> bool:
+        return Path(name) != Path(entry) and rules.ignores(name)
+
+    files, left_out = collect_files(source, include, out, excluded, is_ignored=is_ignored)
     ignored = list[str]()
     omitted = list[str]()
     for name in left_out:
-        if is_code(name) and rules.ignores(name):
+        if is_code(name) and is_ignored(name):
             ignored.append(name)
         else:
             omitted.append(name)
 
     report = []
-    if included := [name for name in files if rules.ignores(name)]:
+    if included := [name for name in files if is_ignored(name)]:
         report.append(("git", f"ignores {', '.join(included)}, which --include or --from puts into the bundle"))
     warnings = []
     if modules := _find_imported(source, files, ignored):
-        options = " ".join(f"--include {shlex.quote(name)}" for name in modules)
+        options = " ".join(format_command(["--include", name]) for name in modules)
         warnings.append(f"the code imports modules that the bundle omits, because Git ignores them. Add {options}")
     return Selection(files=files, ignored=ignored, omitted=omitted, report=report, warnings=warnings)
 

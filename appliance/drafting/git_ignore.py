@@ -1,4 +1,4 @@
-"""Decides which files Git ignores, by the rules of gitignore(5)."""
+"""Decides which files match the patterns of gitignore(5). In doubt, a file counts as ignored."""
 
 import codecs
 import contextlib
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from appliance.drafting.git_repository import read_repository
+from appliance.drafting.git_command import find_exclude_files, may_be_tracked
 from appliance.system.files import state_errors
 
 _TRAILING_SPACES = re.compile(r"(\\.)| +\Z")
@@ -36,7 +36,6 @@ class _Directory:
     """What applies to a directory's entries. The last of the patterns that matches decides."""
 
     patterns: tuple[_Pattern, ...] = ()
-    tracked: frozenset[Path] = frozenset()
     is_ignored: bool = False
 
     def excludes(self, path: Path, *, is_directory: bool) -> bool:
@@ -53,19 +52,21 @@ class _Directory:
 
 
 class IgnoreRules:
-    """Git's rules for the files below a directory. Outside a repository, only its own ``.gitignore`` files apply."""
+    """Git's patterns for the files below a directory. Outside a repository, only its own ``.gitignore`` files apply.
 
-    def __init__(self, folder: Path) -> None:
+    Unlike in Git, the patterns apply to tracked files too.
+    """
+
+    def __init__(self, folder: Path, *, has_user_patterns: bool = True) -> None:
         self._folder = folder.resolve()
-        roots = (path for path in (self._folder, *self._folder.parents) if os.path.exists(path / ".git"))
-        self._root = next(roots, self._folder)
+        self._root = _find_repository(self._folder) or self._folder
+        self._has_user_patterns = has_user_patterns
         self._directories: dict[Path, _Directory] = {}
 
     def ignores(self, name: str) -> bool:
-        """Return whether Git ignores the file with this relative path, which need not exist. Raises OperatorError."""
+        """Return whether the file with this relative path is ignored. It need not exist. Raises OperatorError."""
         path = self._folder / name
-        directory = self._directory(path.parent)
-        return path not in directory.tracked and directory.excludes(path, is_directory=False)
+        return self._directory(path.parent).excludes(path, is_directory=False)
 
     def _directory(self, path: Path) -> _Directory:
         if path not in self._directories:
@@ -75,21 +76,37 @@ class IgnoreRules:
     def _read_directory(self, path: Path) -> _Directory:
         parent = _Directory() if path == self._root else self._directory(path.parent)
         if parent.excludes(path, is_directory=True):
-            return _Directory(tracked=parent.tracked, is_ignored=True)
+            return _Directory(is_ignored=True)
 
-        files: list[Path] = []
         patterns = list(parent.patterns)
-        tracked = parent.tracked
-        if repository := read_repository(path):  # a nested repository has only its own rules
-            files += repository.exclude_files
-            patterns = []
-            tracked = repository.tracked
+        if os.path.exists(path / ".git"):  # a nested repository has only its own rules
+            patterns = self._read_repository_patterns(path)
         if not os.path.islink(path / ".gitignore"):
-            files.append(path / ".gitignore")
+            patterns += _read_patterns(path / ".gitignore", base=path)
+        return _Directory(patterns=tuple(patterns))
 
-        for file in files:
-            patterns += _read_patterns(file, base=path)
-        return _Directory(patterns=tuple(patterns), tracked=tracked)
+    def _read_repository_patterns(self, root: Path) -> list[_Pattern]:
+        repository_file, user_files = find_exclude_files(root)
+        patterns = []
+        if self._has_user_patterns:
+            for file in user_files:  # without negations, so that no file cancels another
+                patterns += [pattern for pattern in _read_patterns(file, base=root) if not pattern.is_negated]
+        return [*patterns, *_read_patterns(repository_file, base=root)]
+
+
+def is_kept_out_of_git(folder: Path, name: str) -> bool:
+    """Return whether the project's own patterns ignore a file, and it is certainly untracked. Raises OperatorError."""
+    if not IgnoreRules(folder, has_user_patterns=False).ignores(name):
+        return False
+
+    path = folder.resolve() / name
+    root = _find_repository(path.parent)
+    return root is None or not may_be_tracked(root, path)
+
+
+def _find_repository(directory: Path) -> Path | None:
+    roots = (path for path in (directory, *directory.parents) if os.path.exists(path / ".git"))
+    return next(roots, None)
 
 
 def _read_patterns(file: Path, base: Path) -> Iterator[_Pattern]:

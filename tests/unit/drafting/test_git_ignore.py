@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
+from appliance.common.errors import OperatorError
 from appliance.drafting.git_ignore import IgnoreRules
 from appliance.study_setup.bundle_files import read_study_bundle
 from appliance.study_setup.study_file import load_study
@@ -42,7 +43,7 @@ def git(line):
 
 
 def assert_same_as_git(folder, names):
-    command = ["git", "check-ignore", "--stdin", "-z"]
+    command = ["git", "check-ignore", "--no-index", "--stdin", "-z"]
     result = subprocess.run(command, input="\0".join(names), cwd=folder, capture_output=True, text=True, check=False)
     assert result.returncode in (0, 1), result.stderr
 
@@ -64,30 +65,66 @@ def test_random_rules_ignore_the_same_files_as_git():
     git("init -q")
     names = [directory + file for directory in DIRECTORIES for file in FILES]
     write(dict.fromkeys(names, ""))
-    git("add a/b/y.py")
     sources = [".gitignore", "a/.gitignore", "a/b/.gitignore", ".git/info/exclude", "../.config/git/ignore"]
 
     generator = random.Random(0)
     for _ in range(150):
         for source in sources:
             lines = [generator.choice(["", "!"]) + pattern for pattern in generator.sample(PATTERNS, 3)]
+            if source == sources[-1]:
+                lines = [line.removeprefix("!") for line in lines]
             write({source: generator.choice(["", "\ufeff"]) + generator.choice(["\n", "\r\n"]).join(lines)})
         assert_same_as_git(".", names)
         assert_same_as_git("a", [name.removeprefix("a/") for name in names if name.startswith("a/")])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("version", "algorithm"), [(2, "sha1"), (3, "sha1"), (4, "sha1"), (4, "sha256")])
-def test_tracked_file_is_not_ignored(version, algorithm):
-    git(f"init -q --object-format {algorithm}")
-    tracked = ["data/" + "long" * 40 + ".py", "data/load.py", "main.yaml"]
-    write(dict.fromkeys([*tracked, "data/rows.py", "a.yaml"], "") | {".gitignore": "data/\n*.yaml"})
-    git(f"add -f {shlex.join(tracked)}")
-    if version == 3:
-        git("update-index --skip-worktree data/load.py")
-    git(f"update-index --index-version {version}")
+@pytest.mark.parametrize("has_git", [True, False])
+def test_tracked_script_that_matches_a_pattern_brings_no_ignored_file(has_git, monkeypatch):
+    git("init -q")
+    write({".gitignore": "*", "train.py": "", "secrets.yaml": ""})
+    git("add -f train.py")
+    if not has_git:
+        monkeypatch.setenv("PATH", "")
 
-    assert assert_same_as_git(".", [*tracked, "data/rows.py", "a.yaml"]) == {"data/rows.py", "a.yaml"}
+    paths, output = new("s train.py")
+
+    assert paths == ["train.py"]
+    assert "ignored secrets.yaml" in output
+
+
+def test_every_file_of_the_users_patterns_applies():
+    git("init -q")
+    write({"../.gitconfig": "[core]\nexcludesFile = ~/first\nexcludesFile = ~/second"})
+    write({"../first": "a.py", "../second": "!a.py\nb.py", "../.config/git/ignore": "c.py"})
+
+    rules = IgnoreRules(Path())
+
+    assert [rules.ignores(name) for name in ("a.py", "b.py", "c.py", "d.py")] == [True, True, True, False]
+
+
+def test_default_files_of_patterns_apply_without_git(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    write({".git/info/exclude": "a.py", "../.config/git/ignore": "b.py"})
+
+    rules = IgnoreRules(Path())
+
+    assert [rules.ignores(name) for name in ("a.py", "b.py", "c.py")] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {".git/config": "[core]\nexcludesFile = mine"},
+        {".git/HEAD": "", "../.gitconfig": "[include]\npath = more"},
+        {".git": "gitdir: ../main/.git/worktrees/project"},
+    ],
+)
+def test_settings_that_only_git_can_read_are_an_error_without_git(files, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    write(files)
+
+    with pytest.raises(OperatorError):
+        IgnoreRules(Path()).ignores("a.py")
 
 
 @pytest.mark.slow
@@ -96,7 +133,7 @@ def test_linked_work_tree_has_the_configured_and_the_repositorys_excludes():
     git("commit -q --allow-empty -m first")
     git("worktree add -q ../linked")
     write({"../.gitconfig": "[include]\npath = more", "../more": '[Core]\n\texcludesFile = "~/my rules" ; mine'})
-    write({"../my rules": "a.py", "../.config/git/ignore": "b.py", ".git/info/exclude": "c.py"})
+    write({"../my rules": "a.py", ".git/info/exclude": "c.py"})
 
     assert assert_same_as_git("../linked", ["a.py", "b.py", "c.py"]) == {"a.py", "c.py"}
 
@@ -124,7 +161,8 @@ def test_bundle_omits_and_lists_ignored_files_unless_they_are_included(monkeypat
 
 @pytest.mark.parametrize("code", ["demo/train.py", "--bundle demo --task task:create"])
 def test_code_that_is_ignored_itself_is_bundled_whole(code):
-    write({".git/HEAD": "", ".gitignore": "/demo/"})
+    git("init -q")
+    write({".gitignore": "/demo/"})
     write(dict.fromkeys(["demo/train.py", "demo/conf.yaml", "demo/task/__init__.py"], ""))
     assert new(f"s {code}")[0] == ["conf.yaml", "task/__init__.py", "train.py"]
 
