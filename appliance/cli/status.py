@@ -21,7 +21,8 @@ from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.common.errors import DiskFullError, OperatorError
 from appliance.common.problems import STATUS_COMMAND
-from appliance.common.problems.cluster import LOW_DISK
+from appliance.common.problems.cluster import ABSENCES, LOW_DISK
+from appliance.common.problems.faults import ERRORS
 from appliance.config.config import load
 from appliance.node.status.formatting import (
     describe_command,
@@ -77,13 +78,14 @@ def _print_status(api: NodeApi, file: Path) -> Status:
     try:
         state = api.status()
     except OperatorError as error:
-        if DiskFullError.PHRASE in str(error):  # the node is waiting for space
+        if error.kind == DiskFullError.kind:  # the node is waiting for space
             _print_trainer_files(file)
         raise
 
     console().print(render(state))
-    own_problems = [problem for problem in state.problems if problem.node == state.node]
-    if any(problem.kind == LOW_DISK.kind or DiskFullError.PHRASE in problem.what for problem in own_problems):
+    own_kinds = {problem.kind for problem in state.problems if problem.node == state.node}
+    disk_kinds = {LOW_DISK.kind, ABSENCES["disk"].kind, ERRORS["checkpoint"].kind}
+    if own_kinds & disk_kinds or DiskFullError.kind in state.failure_kinds.values():
         _print_trainer_files(file)
     return state
 

@@ -44,6 +44,16 @@ ExceptionType = Literal[
     "ValueError", "ZeroDivisionError",
 ]  # fmt: skip
 """What other sites may know of a bundle's exception. Part of the wire format. Another type counts as its base."""
+SITE_EXCEPTIONS: tuple[ExceptionType, ...] = (
+    "ConnectionError",
+    "FileNotFoundError",
+    "ImportError",
+    "MemoryError",
+    "ModuleNotFoundError",
+    "OSError",
+    "PermissionError",
+)
+"""What code raises if its site lacks data, a package or memory. The site can correct that while the study waits."""
 
 
 def is_failure(problem: ReadinessProblem | None) -> bool:

@@ -2,7 +2,7 @@
 
 import errno
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Self
 
 from appliance.common.shell import Word, format_command
@@ -11,7 +11,16 @@ PYTHON_REMEDY = "install the package, or name an interpreter that has it with --
 UNLISTED_PACKAGE_REMEDY = (
     "if the study does not list the package, its author must add it with study new NAME --from FILE --package PACKAGE"
 )
-PREPARE_FILES_REMEDY = "get the files from the study's author, and run p2pfl-node study prepare NAME --weights DIR"
+
+# The kinds that have no class of their own.
+CODE_FAILED = "code"
+"""A study's code has raised an exception or has crashed, and only other code can correct that."""
+ENVIRONMENT_FAILED = "environment"
+"""A study's code lacks a file, a package, a device or memory, which the site can correct."""
+TRAINING_DIVERGED = "diverged"
+TABLE_TOO_LARGE_KIND = "table-too-large"
+ROUND_IS_OPEN = "round-open"
+"""Another study's round is open, so the request may be repeated."""
 
 ERROR_HEADER = "P2pfl-Error"
 """The HTTP header with an error's fields. The response's body has the message."""
@@ -68,7 +77,11 @@ class OperatorError(ApplianceError):
 
     def with_context(self, context: object) -> Self:
         """Return a copy whose cause begins with a context, such as a file's or a site's name."""
-        return self._copy(self.fields._replace(cause=f"{context}: {self.cause}"))
+        return self.with_cause(f"{context}: {self.cause}")
+
+    def with_cause(self, cause: str) -> Self:
+        """Return a copy with another cause."""
+        return self._copy(self.fields._replace(cause=cause))
 
     def with_remedy(self, remedy: str, command: Iterable[Word] = ()) -> Self:
         """Return a copy with another remedy and command."""
@@ -153,9 +166,6 @@ class DiskFullError(StateError):
 
     kind = "disk-full"
 
-    PHRASE = "the disk is full"
-    """Part of the site API: a trainer reports this error to its node as a text with these words."""
-
     @staticmethod
     def is_cause_of(error: OSError) -> bool:
         """Return whether an OS error indicates a full disk or an exceeded quota."""
@@ -165,7 +175,7 @@ class DiskFullError(StateError):
 class TrainerDiskFullError(OperatorError):
     """The trainer has reported a full disk. Other sites see a failed task, so it is no ``DiskFullError``."""
 
-    kind = "trainer-disk-full"
+    kind = DiskFullError.kind
 
 
 class RemoteError(ApplianceError, ValueError):
@@ -178,6 +188,17 @@ class RemoteError(ApplianceError, ValueError):
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
+
+
+def combine_errors(errors: Sequence[OperatorError]) -> OperatorError:
+    """Return one error for several. It ends with the last that has a command, and has that error's class and kind."""
+    main = next((error for error in reversed(errors) if error.command), errors[-1])
+    causes = [str(error) for error in errors if error is not main]
+    causes.append(main.cause)
+
+    combined = main.with_cause("; ".join(causes))
+    combined.__notes__ = []  # a traceback is printed with its own error
+    return combined
 
 
 def prepare_command(study: Word = "NAME", *options: Word) -> list[Word]:

@@ -4,7 +4,15 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Self
 
-from appliance.common.errors import ApplianceError, DiskFullError, StateError, TrainerDiskFullError, UnaccountedError
+from appliance.common.errors import (
+    TABLE_TOO_LARGE_KIND,
+    ApplianceError,
+    DiskFullError,
+    OperatorError,
+    StateError,
+    TrainerDiskFullError,
+    UnaccountedError,
+)
 from appliance.common.problems import Problem, faults
 
 log = logging.getLogger(__name__)
@@ -37,7 +45,7 @@ class Fault:
         problem = faults.ERRORS.get(area, faults.OTHER_ERROR)
         if area == "training" and isinstance(error, DiskFullError | TrainerDiskFullError):
             problem = faults.TRAINING_DISK_FULL  # the trainer's log does not show the node's disk
-        elif area == "training" and str(error) == faults.TABLE_TOO_LARGE:
+        elif area == "training" and isinstance(error, OperatorError) and error.kind == TABLE_TOO_LARGE_KIND:
             problem = faults.TRAINING_MEMORY
         elif isinstance(error, UnaccountedError):
             problem = faults.TRAINING_UNACCOUNTED

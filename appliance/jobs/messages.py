@@ -10,12 +10,13 @@ import os
 import struct
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Self
 
 import msgspec
 from msgspec import Struct
 
-from appliance.common.errors import MissingPackageError, OperatorError, PinnedFilesError
+from appliance.common.errors import ErrorFields, MissingPackageError, OperatorError, PinnedFilesError
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.zero_copy import read_chunks
 
 GREETING = b"\0p2pfl-node job\n"
@@ -25,7 +26,7 @@ MAX_MESSAGE_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 """The limit for a message with its detached values, which is the machine's memory."""
 _PLACEHOLDER = b"\0p2pfl-node detached value\n"
 _LENGTH = struct.Struct(">Q")
-_CAUSES = {error_type.__name__: error_type for error_type in (MissingPackageError, PinnedFilesError)}
+_ERROR_TYPES = {error_type.kind: error_type for error_type in (MissingPackageError, PinnedFilesError)}
 
 
 class Request(Struct, frozen=True):
@@ -62,14 +63,20 @@ class OutputChunk(Struct, frozen=True, tag="output"):
 
 
 class Failed(Struct, frozen=True, tag="failed"):
-    """A job's error. ``cause`` is the name of its class, which is kept only if commands have a remedy for it."""
+    """A job's error. Its class is kept only if commands have a remedy for it."""
 
-    reason: str
-    cause: str = ""
+    fields: ErrorFields
+
+    @classmethod
+    def of(cls, error: OperatorError) -> Self:
+        cause = escape_unprintable(error.cause)
+        remedy = escape_unprintable(error.remedy)
+        command = tuple(word.encode(errors="replace").decode() for word in error.command)  # MessagePack needs UTF-8
+        return cls(fields=ErrorFields(cause=cause, kind=error.kind, remedy=remedy, command=command))
 
     def to_error(self) -> OperatorError:
-        error_type = _CAUSES.get(self.cause, OperatorError)
-        return error_type(self.reason)
+        error_type = _ERROR_TYPES.get(self.fields.kind, OperatorError)
+        return error_type.from_fields(self.fields)
 
 
 class Finished(Struct, frozen=True, tag="finished"):

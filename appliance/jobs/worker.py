@@ -52,8 +52,7 @@ class _RemoteCaller:
             try:
                 yield path
             except OperatorError as error:
-                message = str(error).replace(str(path), str(target))
-                raise OperatorError(message) from None
+                raise error.with_original_paths(str(target), str(path)) from None
 
             with path.open("rb") as file:
                 while chunk := file.read(messages.CHUNK_BYTES):
@@ -119,13 +118,13 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
         return [messages.Finished(), result]
     except ApplianceError as error:
         print_traceback(error)
-        return [messages.Failed(escape_unprintable(str(error)), cause=type(error).__name__)]
+        return [messages.Failed.of(error if isinstance(error, OperatorError) else OperatorError(error))]
     except ModuleNotFoundError as error:
         description = describe_missing_module(error) or error
         reason = f"{sys.executable}: {description}"
     except (Exception, SystemExit) as error:  # a study's code may raise anything
         reason = f"{type(error).__name__}: {error}"
-    return [messages.Failed(escape_unprintable(reason))]
+    return [messages.Failed.of(OperatorError(reason))]
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from appliance.common.errors import DiskFullError, StateError
+from appliance.common.errors import DiskFullError, NodeGoneError, StateError
 from appliance.system.files import write_fully
 from appliance.system.sd_notify import Notifier
 
@@ -26,14 +26,14 @@ async def run_with_full_disk_retry(
     run: Callable[[], Awaitable[None]],
     *,
     state: Path,
-    set_unavailable: Callable[[str], None],
+    set_unavailable: Callable[[str, str], None],
     stop: asyncio.Event,
     notifier: Notifier,
 ) -> None:
     """Run the node until ``stop`` is set. Whenever its disk fills up, wait for space and run it again.
 
     Args:
-        set_unavailable: sets the message with which the operator API answers while the node is not running.
+        set_unavailable: sets the message and the kind of error with which the operator API answers meanwhile.
     """
     while True:
         try:
@@ -46,14 +46,14 @@ async def run_with_full_disk_retry(
         notifier.status(f"waiting: {reason}")
         # Report readiness, or systemd would kill the process when its start timeout expires.
         notifier.ready()
-        set_unavailable(f"{reason}; this node is waiting for space and will resume automatically")
+        set_unavailable(f"{reason}; this node is waiting for space and will resume automatically", DiskFullError.kind)
 
         await _wait_for_space(state, stop, notifier)
         if stop.is_set():
             return
 
         log.info("disk space is available again: starting")
-        set_unavailable("the node is starting")
+        set_unavailable("the node is starting", NodeGoneError.kind)
 
 
 async def _wait_for_space(state: Path, stop: asyncio.Event, notifier: Notifier) -> None:

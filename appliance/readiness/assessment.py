@@ -30,7 +30,7 @@ from appliance.trainer.process.dataset_watch import ChangedDuringReadError
 from appliance.trainer.programs.environment import task_environment
 from appliance.trainer.programs.links import find_missing_targets
 from appliance.trainer.programs.missing_packages import find_missing_packages
-from appliance.trainer.programs.package_versions import add_remedy, describe_differences, with_prepare_advice
+from appliance.trainer.programs.package_versions import add_remedy, describe_differences
 from appliance.trainer.programs.probe import listing_packages
 from appliance.trainer.tabular.cohort_values import IdentifierError
 
@@ -38,7 +38,7 @@ from appliance.trainer.tabular.cohort_values import IdentifierError
 class Obstacle(NamedTuple):
     """Why a site can't run a study. Other sites may know ``problem``, which is None if the obstacle is temporary."""
 
-    error: ApplianceError
+    error: OperatorError
     problem: ReadinessProblem | None
 
 
@@ -74,8 +74,8 @@ def assess_readiness(
         with reading(), task_environment(study, request.config.data):
             run = _run(request, depth)
     except ApplianceError as error:
-        error.args = (add_remedy(error, study),)
-        assessment.obstacles.append(Obstacle(error, _find_kind(error)))
+        advised = add_remedy(error, study) if isinstance(error, OperatorError) else OperatorError(error)
+        assessment.obstacles.append(Obstacle(advised, _find_kind(error)))
         return assessment
 
     assessment.run = run
@@ -100,8 +100,7 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
 
     with listing_packages(request.libraries):
         for error in find_requirement_errors(study.task, site_code_directory(config, study.task)):
-            error.args = (add_remedy(error, study),)
-            obstacles.append(Obstacle(error, "missing-software"))
+            obstacles.append(Obstacle(add_remedy(error, study), "missing-software"))
     is_recorded = bool(study.task.requirements) and not task_type(study.task).is_started_by_site
     if request.bundle is None and not is_recorded:
         return Assessment(obstacles)
@@ -112,12 +111,11 @@ def _check_settings(request: ReadinessRequest) -> Assessment:
     data = config.data.get(study.task.data)
     packages = find_missing_packages(python, study.task, request.bundle, data, request.libraries)
     if packages.errors:
-        text = add_remedy(packages.to_error(study.task), study)
-        obstacles.append(Obstacle(OperatorError(text), "missing-software"))
+        obstacles.append(Obstacle(add_remedy(packages.to_error(study.task), study), "missing-software"))
 
     doubtful = list(packages.warnings)
     if doubtful and study.task.requirements and not packages.errors:  # the error has the remedy
-        doubtful[-1] = with_prepare_advice(doubtful[-1], study)
+        doubtful[-1] = str(add_remedy(MissingPackageError(doubtful[-1]), study))
     other_versions = describe_differences(study.task, packages.versions)
     return Assessment(obstacles, doubtful_packages=doubtful, other_versions=other_versions)
 

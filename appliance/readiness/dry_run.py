@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError, PinnedFilesError
+from appliance.common.errors import combine_errors
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
 from appliance.jobs.job import Caller, Code, Inputs, Job
@@ -93,13 +93,12 @@ class DryRunJob(Job[DryRun], frozen=True):
             for error in errors:
                 print_traceback(error)
 
-            reasons = [str(error) for error in errors]
-            reasons += assessment.other_versions  # they may be the cause
+            notes = list(assessment.other_versions)  # they may be the cause
             if self.repin_hint and any(isinstance(error, CodeMismatchError) for error in errors):
-                reasons.append(self.repin_hint)
-            if any(isinstance(error, PinnedFilesError) for error in errors):
-                raise PinnedFilesError("; ".join(reasons))
-            raise OperatorError("; ".join(reasons))
+                notes.append(self.repin_hint)
+
+            combined = combine_errors(errors)
+            raise combined.with_cause("; ".join([combined.cause, *notes]))
 
         lines = [*report_environment(config, self.study), run.report]
         lines += [format_warning(f"{text}.") for text in assessment.other_versions]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.errors import ERROR_HEADER, ErrorFields, NodeGoneError, OperatorError, parse_error_header
 from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.protocol.bundle import Bundle
@@ -247,7 +247,7 @@ class NodeApi:
             if response.status == http.client.NOT_FOUND:
                 raise OperatorError("the node runs an older version than this command: restart the node")
             if response.status != http.client.NO_CONTENT:
-                raise OperatorError(_error_message(response))
+                raise OperatorError.from_fields(_error_fields(response))
 
     def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site."""
@@ -260,7 +260,7 @@ class NodeApi:
         name = urllib.parse.quote(study, safe="")
         with self._open("DELETE", f"{collection}/{name}", timeout_s=LONG_TIMEOUT_S) as response:
             if response.status != http.client.NO_CONTENT:
-                raise OperatorError(_error_message(response))
+                raise OperatorError.from_fields(_error_fields(response))
 
     def revoke(self, content: bytes) -> None:
         """Upload a CRL to the node."""
@@ -275,7 +275,7 @@ class NodeApi:
     ) -> bytes:
         with self._open("POST", path, content, timeout_s=timeout_s, needs_trainer=needs_trainer) as response:
             if response.status >= http.client.BAD_REQUEST:
-                raise OperatorError(_error_message(response))
+                raise OperatorError.from_fields(_error_fields(response))
             return response.read()
 
     @contextlib.contextmanager
@@ -339,11 +339,12 @@ def _study_query(study: StudyName | None) -> str:
 
 def _require_ok(response: http.client.HTTPResponse) -> None:
     if response.status == http.client.SERVICE_UNAVAILABLE:
-        raise NodeGoneError(_error_message(response))
+        raise NodeGoneError.from_fields(_error_fields(response))
     if response.status != http.client.OK:
-        raise OperatorError(_error_message(response))
+        raise OperatorError.from_fields(_error_fields(response))
 
 
-def _error_message(response: http.client.HTTPResponse) -> str:
+def _error_fields(response: http.client.HTTPResponse) -> ErrorFields:
     body = response.read().decode(errors="replace").strip()
-    return body or f"the node responded with status {response.status}"
+    message = body or f"the node responded with status {response.status}"
+    return parse_error_header(response.getheader(ERROR_HEADER), message)

@@ -65,7 +65,7 @@ class WorkIterator:
             except _INTERRUPTIONS:
                 raise
             except OperatorError as error:
-                work.fail(str(error))
+                work.fail(error)
                 raise
             return work
         raise StopIteration
@@ -372,7 +372,7 @@ class _InitialEvaluation(_LoopWork):
             log.warning("study %s: the node did not take the initial model: %s", self.study["name"], error)
             return False
         except OperatorError as error:
-            self.fail(str(error))  # ``study start`` prints this reason
+            self.fail(error)  # ``study start`` prints this reason
             raise
 
         self._loop.latest_metrics = metrics

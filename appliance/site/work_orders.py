@@ -8,13 +8,12 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.aggregation.shared_persons import SharedPersons
 from appliance.common.data_problems import DataProblem, Overlap
-from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
+from appliance.common.errors import DiskFullError, ErrorFields, OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import DataName, Digest, NodeName, Round, StudyName
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.protocol.settings import NonNegative
-from appliance.protocol.stored_texts import is_disk_full
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.site.connection import Ending, FailureKind
@@ -413,11 +412,12 @@ class Assignment:
         self.fraction_done = 1.0
         self._result.set_result(result)
 
-    def fail(self, reason: str, kind: FailureKind = "task") -> None:
+    def fail(self, reason: str | OperatorError, why: FailureKind = "task") -> None:
         """Make ``wait`` raise PrivacyError if the privacy budget is spent, else OperatorError."""
-        if kind == "privacy":
-            self._result.set_exception(PrivacyError(reason))
-        elif is_disk_full(reason):
-            self._result.set_exception(TrainerDiskFullError(reason))
+        fields = reason.fields if isinstance(reason, OperatorError) else ErrorFields(cause=reason)
+        if why == "privacy":
+            self._result.set_exception(PrivacyError.from_fields(fields._replace(kind=PrivacyError.kind)))
+        elif fields.kind == DiskFullError.kind:
+            self._result.set_exception(TrainerDiskFullError.from_fields(fields))
         else:
-            self._result.set_exception(OperatorError(reason))
+            self._result.set_exception(OperatorError.from_fields(fields))

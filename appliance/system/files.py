@@ -156,7 +156,7 @@ def require_space(directory: Path, size: int) -> None:
         needed = format_size(size + RESERVED_BYTES)
         lacking = format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
-            f"can't write in {directory}: {DiskFullError.PHRASE} ({needed} needed, {lacking} more than is free); "
+            f"can't write in {directory}: the disk is full ({needed} needed, {lacking} more than is free); "
             "free some space (see p2pfl-node study files), or retain fewer models (models.keep, models.hourly, "
             "models.daily)"
         )
@@ -184,7 +184,7 @@ def read_if_exists(path: Path) -> bytes | None:
 
 
 _REMEDIES = {
-    errno.ENOSPC: f"{DiskFullError.PHRASE}; free some space",
+    errno.ENOSPC: "the disk is full; free some space",
     errno.EDQUOT: "the disk quota is exceeded; free some space",
     errno.EACCES: "permission denied; chown the directory and its files to the user that runs the node",
     errno.EPERM: "permission denied; chown the directory and its files to the user that runs the node",

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import shlex
 import shutil
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -12,7 +11,7 @@ from typing import Any
 import click
 
 from appliance.cli.shared.options import config_argument
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, with_study_to_prepare
 from appliance.common.shell import format_command
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
@@ -49,15 +48,12 @@ def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
 
 
 @contextlib.contextmanager
-def naming_draft(study: Study, study_file: Path) -> Iterator[None]:
+def naming_draft(study_file: Path) -> Iterator[None]:
     """Make an OperatorError advise ``study prepare FILE``, because the cluster does not know a draft's name."""
     try:
         yield
     except OperatorError as error:
-        command = f"study prepare {shlex.quote(str(study_file))}"
-        by_name = rf"study prepare (NAME|{re.escape(study.name)})(?!\.?[\w/-])"
-        error.args = (re.sub(by_name, lambda _: command, str(error)),)
-        raise
+        raise with_study_to_prepare(error, study_file) from None
 
 
 def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) -> Path | None:

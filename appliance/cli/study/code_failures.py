@@ -1,10 +1,10 @@
 """Decides when ``study wait`` gives up on a study whose code fails at every site."""
 
-import re
 from collections import defaultdict
 
 from appliance.cli.shared.options import with_config
-from appliance.common.errors import OperatorError
+from appliance.common.data_problems import SITE_EXCEPTIONS
+from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED, TABLE_TOO_LARGE_KIND, DiskFullError, OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.problems.faults import ERRORS
 from appliance.federation.rounds.participant_state import FAILURE_RETRY_S
@@ -15,32 +15,7 @@ from appliance.sdk.views.studies import StudyView
 REPEATED_AFTER_S = 1.5 * FAILURE_RETRY_S
 """Only this site's failures can be counted. The others get this long, in which they begin their retry."""
 _MAX_POLL_GAP_S = 2.0
-_SITE_EXCEPTIONS = frozenset(
-    {
-        "ConnectionError",
-        "FileNotFoundError",
-        "ImportError",
-        "MemoryError",
-        "ModuleNotFoundError",
-        "OSError",
-        "PermissionError",
-    }
-)
-"""What code raises if its site lacks data, a package or memory. The site can correct that while the study waits."""
-_SITE_TEXTS = (
-    "busy or unavailable",
-    "dataset not found",
-    "no cuda gpus",
-    "no nvidia driver",
-    "not compiled with cuda",
-    "num_samples=0",
-    "out of memory",
-    "p2pfl-node reload",
-)
-"""Libraries raise a general exception for a missing device or dataset. Only this site's message is known."""
-_CRASH_TEXTS = ("the program exited with status", "the program was killed by a signal")
-"""How ``describe_exit`` reports an end without an exception, unless memory may be the cause."""
-_EXCEPTION_IN_FAULT = re.compile(r"\b(\w+Error): ")
+_SITE_KINDS = (ENVIRONMENT_FAILED, TABLE_TOO_LARGE_KIND, DiskFullError.kind)
 
 
 class CodeFailureTimer:
@@ -82,19 +57,17 @@ def _has_code_failure(status: Status, view: StudyView, site: NodeName) -> bool:
     if node.readiness_problems.get(view.name, "other") != "other":
         return False
 
-    fault = _find_own_fault(status)
-    own_message = "" if fault is None else fault.what
-    if any(text in own_message.lower() for text in _SITE_TEXTS):
+    # Other sites share only the exception's type, so this site's failure stands for theirs where it says more.
+    own_kind = status.failure_kinds.get(view.name)
+    if own_kind in _SITE_KINDS:
         return False
 
-    exception, _, _ = node.code_failures.get(view.name, "").partition(" ")
     shares_exceptions = any(view.name in other.code_failures for other in status.nodes.values())
-    if not shares_exceptions:  # a crash, installed code, or a privacy budget: this site's failure stands for all
-        if any(text in own_message for text in _CRASH_TEXTS):
-            return True
-        if match := _EXCEPTION_IN_FAULT.search(own_message):
-            exception = match[1]
-    return bool(exception) and exception not in _SITE_EXCEPTIONS
+    if not shares_exceptions:  # a crash, installed code, or a privacy budget
+        return own_kind == CODE_FAILED
+
+    exception, _, _ = node.code_failures.get(view.name, "").partition(" ")
+    return bool(exception) and exception not in SITE_EXCEPTIONS
 
 
 def _find_own_fault(status: Status) -> ProblemView | None:
@@ -109,9 +82,8 @@ def _describe_failure(status: Status, view: StudyView) -> str:
 
     if fault := _find_own_fault(status):
         sentences.append(fault.what)
-        if "the traceback is in" not in fault.what:  # only a program has its own log
-            command = f" ({fault.command})" if fault.command else ""
-            sentences.append(f"See the trainer's log{command}.")
+        command = f" ({fault.command})" if fault.command else ""
+        sentences.append(f"The trainer's log may have more{command}.")
 
     sentences.append(with_config(f"The sites retry until you stop it: p2pfl-node study stop {view.name}"))
     return " ".join(sentences)

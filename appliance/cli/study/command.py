@@ -99,7 +99,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
 
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
     interrupted = f"interrupted; to see whether {name} was started: p2pfl-node study list"
-    with explain_interrupt(interrupted), naming_draft(new_study, study_file):
+    with explain_interrupt(interrupted), naming_draft(study_file):
         if follows:
             start_when_ready(api, new_study, submit, skips_first_study=_first_is_trial(config))
         else:

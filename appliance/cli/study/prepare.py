@@ -276,7 +276,7 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
         base=_find_base_model(config, target),
         start=start,
     )
-    naming = naming_draft(study, Path(target.argument)) if target.details is None else contextlib.nullcontext()
+    naming = naming_draft(Path(target.argument)) if target.details is None else contextlib.nullcontext()
     try:
         with naming:
             result = run_job(job, site, digest=study.digest)

@@ -47,6 +47,7 @@ class SiteTrainer(Protocol):
     lacks_sandbox: bool
     problems: tuple[SiteProblem, ...]
     failed_attempts: dict[StudyName, int]
+    failure_kinds: dict[StudyName, str]
     readiness: Readiness
     scripts: ScriptReports
     data_reports: DataReportStore | None

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
+from appliance.common.errors import TRAINING_DIVERGED
 from appliance.common.ids import NodeName, Round, StudyName
 from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import fetch_statuses, most_complete_lineage, wait_until
@@ -15,7 +16,6 @@ from appliance.local.experiment.runner import NODES, ExperimentRunner
 from appliance.node.membership.cluster_init import ClusterPlan
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Aggregation, Delivery, Rounds, Training
-from appliance.protocol.stored_texts import is_divergence
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import UpdateView
@@ -95,15 +95,15 @@ def _wait_for_trial(cluster: LocalCluster, study: StudyName, rate: float, rounds
 
     def finished_trial() -> Trial | None:
         views = []
-        faults: list[str] = []
+        failure_kinds = set()
         for status in fetch_statuses(cluster.nodes):
             if status.update is not None:
                 updates[status.update.round][status.node] = status.update
             views += [view for view in status.studies if view.name == study]
-            faults += status.faults
+            failure_kinds.add(status.failure_kinds.get(study))
 
         task_failed = any(view.absent_sites("task") for view in views)
-        diverged = task_failed and any(is_divergence(fault) for fault in faults)
+        diverged = task_failed and TRAINING_DIVERGED in failure_kinds
         is_finished = any(view.state == "finished" for view in views)
         if not diverged and not is_finished:
             return None

@@ -11,7 +11,7 @@ from typing import Any, Literal, assert_never
 import msgspec
 from aiohttp import web
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, error_headers
 from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
@@ -341,4 +341,4 @@ async def _audited(request: web.Request, action: str) -> AsyncIterator[str]:
         yield user
     except OperatorError as error:
         log.info("request by %s rejected: %s", user, error, extra={"is_news": True})
-        raise web.HTTPConflict(text=f"{error}\n") from None
+        raise web.HTTPConflict(text=f"{error}\n", headers=error_headers(error)) from None

@@ -7,6 +7,7 @@ from typing import Protocol
 from aiohttp import web
 
 from appliance.analysis.result_view import ResultView
+from appliance.common.errors import NodeGoneError, error_headers
 from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
 from appliance.node.api.site_curves import RecordedRound
@@ -137,14 +138,14 @@ class BackendSlot:
     """Holds the node that serves the API, or the reason why none is running (e.g. a full disk)."""
 
     def __init__(self) -> None:
-        self._reason = "the node is starting"
+        self._reason = NodeGoneError("the node is starting")
         self._node: NodeBackend | None = None
 
     @property
     def node(self) -> NodeBackend:
         """The running node. Raises HTTPServiceUnavailable with the reason if there is none."""
         if self._node is None:
-            raise web.HTTPServiceUnavailable(text=self._reason + "\n")
+            raise web.HTTPServiceUnavailable(text=f"{self._reason}\n", headers=error_headers(self._reason))
         return self._node
 
     @contextlib.contextmanager
@@ -155,8 +156,8 @@ class BackendSlot:
             yield
         finally:
             self._node = None
-            self._reason = "the node is stopping"
+            self._reason = NodeGoneError("the node is stopping")
 
-    def set_unavailable_reason(self, reason: str) -> None:
-        """Set the error message that all requests receive while no node is running."""
-        self._reason = reason
+    def set_unavailable_reason(self, reason: str, kind: str = "") -> None:
+        """Set the error that all requests receive while no node is running."""
+        self._reason = NodeGoneError(reason, kind=kind)

@@ -12,7 +12,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from appliance.analysis.display.tables import encode_display
 from appliance.analysis.result_view import ResultView
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, error_headers
 from appliance.node.api.console import console_routes
 from appliance.node.api.curves import encode_curves, lacks_site_results, lineage_since
 from appliance.node.api.importance import encode_importance
@@ -177,7 +177,7 @@ def on_operator_error(response: type[web.HTTPNotFound | web.HTTPConflict]) -> It
     try:
         yield
     except OperatorError as error:
-        raise response(text=f"{error}\n") from None
+        raise response(text=f"{error}\n", headers=error_headers(error)) from None
 
 
 def json_response(body: bytes) -> web.Response:

@@ -8,6 +8,7 @@ import msgspec
 
 from appliance.common.clock import Clock
 from appliance.common.data_problems import DataProblem, is_failure
+from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic, StudyName
 from appliance.common.log_throttle import Throttle
 from appliance.federation.rounds.actions import WaitReason
@@ -111,6 +112,7 @@ class WorkQueue:
         self.code: StudyCode | None = None
         self.problems: tuple[SiteProblem, ...] = ()
         self.failed_attempts: dict[StudyName, int] = {}
+        self.failure_kinds: dict[StudyName, str] = {}
         self.readiness = Readiness()
         self.program_data: dict[Digest, DataReport] = {}
         self.data_reports: DataReportStore | None = None
@@ -343,7 +345,7 @@ class WorkQueue:
 
         order = self._matching_order(program)
         if order is not None and order.study.is_private_script and not caller.is_trainer:
-            self.on_failure(order.number, _NO_LEDGER_MESSAGE)  # the program keeps the work from the trainer
+            self.on_failure(order.number, OperatorError(_NO_LEDGER_MESSAGE))  # the program keeps the work
             return None
         if order is not None:
             if not caller.is_auxiliary:
@@ -471,22 +473,23 @@ class WorkQueue:
             assignment.data_report = assignment.persons.add_to(assignment.data_report or DataReport())
         assignment.complete(result)
 
-    def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task", pid: int = 0) -> None:
+    def on_failure(self, number: int | None, error: OperatorError, why: FailureKind = "task", pid: int = 0) -> None:
         """Record a failure of one assignment or, if ``number`` is None, of the process ``pid`` as a whole."""
         self._loading = None
         if number is None:
-            self._on_process_failure(pid, reason)
+            self._on_process_failure(pid, str(error))
             return
 
         assignment = self.find(number)
         if assignment is None:
             return
         self._step_history.on_failed(assignment)
-        self._record_outcome(assignment, has_failed=kind == "task")
-        self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=reason))
-        assignment.fail(reason, kind)
+        self._record_outcome(assignment, has_failed=why == "task")
+        self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=str(error)))
+        assignment.fail(error, why)
 
         study = assignment.order.study.name
+        self.failure_kinds[study] = error.kind
         holder = self._holders.get(study)
         # If the failed program polls for all studies, release this study, so that a program for it alone may take over.
         if holder is not None and holder.study is None:
@@ -502,6 +505,7 @@ class WorkQueue:
 
     def _record_success(self, assignment: Assignment) -> None:
         self._record_outcome(assignment, has_failed=False)
+        self.failure_kinds.pop(assignment.order.study.name, None)
 
         warnings: tuple[str, ...] = ()
         if assignment.data_problem == "merged-categories":

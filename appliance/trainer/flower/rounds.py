@@ -27,7 +27,7 @@ from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
 from appliance.trainer.loading.scratch_directory import copy_working_files
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.failures import Failure
-from appliance.trainer.programs.program import describe_exit
+from appliance.trainer.programs.program import exit_failure
 
 POLL_INTERVAL_S = 0.25
 _MAX_PROBLEM_LENGTH = 1000
@@ -221,7 +221,7 @@ class FlowerSite:
         output = "reply" if module == "client" else "model"
         has_succeeded = status == 0 and (self._scratch / output).exists()
         if not has_succeeded:
-            return Failure(text=describe_exit(status))
+            return exit_failure(status)
         return None
 
     def _run_once(self, work: Work, command: list[str], cwd: Path | None) -> int:

@@ -1,5 +1,6 @@
 """Operator messages for import errors, which might otherwise be mistaken for problems with the data."""
 
+from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError, prepare_command
 from appliance.system.installation import TRAINER_ONLY_MODULES, is_packaged_python
 
 _DISTRIBUTIONS = {"dp_accounting": "dp-accounting", "PIL": "pillow"}
@@ -8,20 +9,24 @@ _DISTRIBUTIONS = {"dp_accounting": "dp-accounting", "PIL": "pillow"}
 
 def describe_import_error(error: ImportError) -> str:
     """Return a one-sentence description of the error, with a remedy."""
-    missing_module = error.name if isinstance(error, ModuleNotFoundError) else None
-    if missing_module and "." not in missing_module:
-        name = _DISTRIBUTIONS.get(missing_module, missing_module)
-        return f"the library {name} is not installed; {_remedy(missing_module)}"
-    return f"a library can't be imported ({error}); repair the Python environment of the trainer"
+    return str(convert_import_error(error))
 
 
-def _remedy(module: str) -> str:
+def convert_import_error(error: ImportError) -> OperatorError:
+    """Return an error that names the missing library and how to install it."""
+    module = error.name if isinstance(error, ModuleNotFoundError) else None
+    if not module or "." in module:
+        remedy = "repair the Python environment of the trainer"
+        return OperatorError(f"a library can't be imported ({error})", kind=ENVIRONMENT_FAILED, remedy=remedy)
+
+    cause = f"the library {_DISTRIBUTIONS.get(module, module)} is not installed"
     remedy = "install it in the Python environment of the trainer"
     if module in TRAINER_ONLY_MODULES:
-        return "run sudo dnf install p2pfl-trainer" if is_packaged_python() else remedy
+        if is_packaged_python():
+            remedy = "run sudo dnf install p2pfl-trainer"
+        return OperatorError(cause, kind=ENVIRONMENT_FAILED, remedy=remedy)
+
     if is_packaged_python():
-        remedy = "the RPMs lack it, so give the trainer a Python that has it (/etc/sysconfig/p2pfl-trainer)"
-    return (
-        "if the study lists it, run p2pfl-node study prepare NAME (simulate needs it in its own Python instead). "
-        f"Otherwise, {remedy}"
-    )
+        remedy = "give the trainer a Python that has it (/etc/sysconfig/p2pfl-trainer), since the RPMs lack it"
+    remedy += "; or, if the study lists it, prepare the study (simulate needs it in its own Python instead)"
+    return OperatorError(cause, kind=ENVIRONMENT_FAILED, remedy=remedy, command=prepare_command())

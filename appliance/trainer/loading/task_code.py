@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from appliance.common.errors import PREPARE_FILES_REMEDY, MissingPackageError, OperatorError, PinnedFilesError
+from appliance.common.errors import MissingPackageError, OperatorError, PinnedFilesError, prepare_command
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, STATISTICS_TASK, TaskSettings
 from appliance.study_setup.bundle_files import read_bundle
@@ -181,32 +181,27 @@ def find_requirement_errors(task: TaskSettings, code_dir: Path | None) -> Iterat
         versions = {name: installed_version(name) for name in task.packages}
         for mismatch in find_package_mismatches(task.packages, versions):
             yield MissingPackageError(mismatch)
-    for mismatch in find_file_mismatches(task, code_dir):
-        yield PinnedFilesError(mismatch)
+    if files_error := find_files_error(task, code_dir):
+        yield files_error
 
 
 def require_pinned_files(task: TaskSettings, code_dir: Path | None) -> None:
     """Raise PinnedFilesError unless ``code_dir`` has exactly the files of ``task.files``."""
-    if problems := list(find_file_mismatches(task, code_dir)):
-        raise PinnedFilesError("; ".join(problems))
+    if error := find_files_error(task, code_dir):
+        raise error
 
 
-def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[str]:
-    """Yield messages about the files of ``task.files`` that ``code_dir`` lacks, or has with another digest."""
-    is_preparable = can_prepare_weights(task)
+def find_files_error(task: TaskSettings, code_dir: Path | None) -> PinnedFilesError | None:
+    """Return an error about the files of ``task.files`` that ``code_dir`` lacks, or has with another digest."""
+    if not task.files:
+        return None
     if code_dir is None:
-        needed = _format_files(list(task.files))
-        if is_preparable:
-            yield f"task.files: this site lacks {needed}; {PREPARE_FILES_REMEDY}"
-        elif task.files:
-            yield (
-                f"task.files: the study needs {needed}, but their directory is not set: "
-                "give node.toml a studies.code that has them"
-            )
-        return
+        error = PinnedFilesError(f"task.files: this site lacks {_format_files(list(task.files))}")
+        return _with_files_remedy(error, task, "give node.toml a studies.code that has them")
 
     missing = []
-    has_other_file = False
+    different = []
+    unreadable = []
     for name, digest in task.files.items():
         path = code_dir / name
         try:
@@ -215,22 +210,34 @@ def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[
         except FileNotFoundError:
             missing.append(name)
             continue
-        except OSError as error:
-            yield f"task.files: {path} can't be read ({error.strerror})"
+        except OSError as os_error:
+            unreadable.append(f"{path} can't be read ({os_error.strerror})")
+            read_error = os_error
             continue
         if actual != digest:
-            yield f"task.files: the study needs {name} with {digest}, but {path} has {actual}"
-            has_other_file = True
+            different.append(f"the study needs {name} with {digest}, but {path} has {actual}")
 
-    if missing and is_preparable:
-        yield f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; {PREPARE_FILES_REMEDY}"
-    elif has_other_file and is_preparable:
-        yield PREPARE_FILES_REMEDY
-    elif missing:
-        yield (
-            f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; get the files from the study's "
-            "author, and copy them there under these names"
+    problems = [*unreadable, *different]
+    if missing:
+        problems.append(f"{code_dir.absolute()} lacks {_format_files(missing)}")
+    if not problems:
+        return None
+
+    error = PinnedFilesError("task.files: " + "; ".join(problems))
+    if unreadable:
+        error.__cause__ = read_error  # a command advises by its number and its path
+    if missing or different:
+        return _with_files_remedy(
+            error, task, "get the files from the study's author, and copy them there under these names"
         )
+    return error
+
+
+def _with_files_remedy(error: PinnedFilesError, task: TaskSettings, manual_remedy: str) -> PinnedFilesError:
+    if not can_prepare_weights(task):
+        return error.with_remedy(manual_remedy)
+    command = prepare_command("NAME", "--weights", "DIR")
+    return error.with_remedy("get the files from the study's author, and install them", command)
 
 
 def _format_files(names: list[str]) -> str:

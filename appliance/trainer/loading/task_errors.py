@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 
 from appliance.common.errors import ApplianceError, OperatorError
-from appliance.trainer.loading.import_errors import describe_import_error
+from appliance.trainer.loading.import_errors import convert_import_error
 from appliance.trainer.programs.echo import LineEcho
 from appliance.trainer.programs.failures import advise, causes
 
@@ -24,7 +24,7 @@ def task_errors(summary: str, code_dir: Path | None) -> Iterator[None]:
         _note_traceback(error, find_code_exception(error, code_dir), code_dir)
         raise
     except ImportError as error:
-        converted = OperatorError(describe_import_error(error))
+        converted = convert_import_error(error)
         _note_traceback(converted, find_code_exception(error, code_dir), code_dir)
         raise converted from None
     except (Exception, SystemExit) as error:  # a plug-in may raise anything

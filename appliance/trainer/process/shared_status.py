@@ -1,18 +1,22 @@
 """The memory through which the supervisor watches a task process."""
 
 import ctypes
+import json
 import mmap
 import os
 import tempfile
 import weakref
 from typing import Self
 
+from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 
 _NO_WORK = -1
-_REASON_BYTES = 4000
+_MAX_TEXT_LENGTH = 4000
+_REASON_BYTES = 2**16
+"""Holds an error's fields as JSON, in which a character takes up to six bytes."""
 _SHARED_MEMORY_DIR = "/dev/shm"  # noqa: S108 - for a file without a name
 _DIGEST_BYTES = len(compute_digest(b""))
 
@@ -113,12 +117,17 @@ class SharedStatus(ctypes.Structure):
         self._work = _NO_WORK if number is None else number
 
     @property
-    def exit_reason(self) -> str:
-        """The exit reason that the process recorded, or empty."""
-        return bytes(self._reason[: self._reason_length]).decode(errors="ignore")
+    def exit_error(self) -> OperatorError | None:
+        """Why the process has exited; None if it has recorded no reason."""
+        try:
+            cause, kind, remedy, command = json.loads(bytes(self._reason[: self._reason_length]))
+        except ValueError:
+            return None
+        return OperatorError(cause, kind=kind, remedy=remedy, command=command)
 
-    @exit_reason.setter
-    def exit_reason(self, text: str) -> None:
-        encoded = text.encode(errors="replace")[:_REASON_BYTES]
+    @exit_error.setter
+    def exit_error(self, error: OperatorError) -> None:
+        fields = error.fields._replace(cause=error.cause[:_MAX_TEXT_LENGTH], remedy=error.remedy[:_MAX_TEXT_LENGTH])
+        encoded = json.dumps(fields, ensure_ascii=False).encode(errors="replace")[:_REASON_BYTES]
         self._reason[: len(encoded)] = encoded
         self._reason_length = len(encoded)

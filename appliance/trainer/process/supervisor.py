@@ -30,7 +30,7 @@ from appliance.system.sd_notify import Notifier
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, remove_abandoned
 from appliance.trainer.process.export_signs import follow_writes
 from appliance.trainer.process.shared_status import SharedStatus
-from appliance.trainer.process.table_memory import MAX_ATTEMPTS
+from appliance.trainer.process.table_memory import MAX_ATTEMPTS, TableTooLargeError
 from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, serve
 from appliance.trainer.programs.descendants import (
     become_subreaper,
@@ -206,7 +206,7 @@ class SupervisedProcess:
         lacks_memory = self._status.lacks_memory or (is_killed(status) and not is_killed_here)
         if table and lacks_memory:
             self._memory_failures[table] += 1
-            self._status.exit_reason = TABLE_TOO_LARGE
+            self._status.exit_error = TableTooLargeError(TABLE_TOO_LARGE)
 
     def _start(self, now: float) -> None:
         self._status.clear()
@@ -239,7 +239,7 @@ class SupervisedProcess:
             self._kill_at = self._terminated_at + CHECKPOINT_TIMEOUT_S
         if now - self._last_heartbeat_at > HANG_TIMEOUT_S:
             step = "advanced in loading its data" if self._status.is_loading else "finished a mini-batch"
-            self._status.exit_reason = f"the task hangs: it has not {step} for {HANG_TIMEOUT_S:g} s"
+            self._status.exit_error = OperatorError(f"the task hangs: it has not {step} for {HANG_TIMEOUT_S:g} s")
             self._kill_at = now
         if now >= self._kill_at:
             kill_group(pid)
@@ -255,7 +255,7 @@ class SupervisedProcess:
 
     def _report_exit(self, status: int, now: Monotonic) -> None:
         """Log the reason for the exit, report it to the node, and schedule a restart."""
-        reason = self._status.exit_reason or describe_exit(status)
+        reason = self._status.exit_error or OperatorError(describe_exit(status))
         work_number = self._status.current_work
         if work_number is not None:
             self._backoff.reset()  # the node decides when to retry failed work

@@ -1,6 +1,6 @@
 """Ends the attempts to load a table that does not fit into the trainer's memory."""
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import TABLE_TOO_LARGE_KIND, OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.study import Study
 from appliance.trainer.process.dataset_watch import DatasetWatch
@@ -11,6 +11,8 @@ MAX_ATTEMPTS = 3
 
 class TableTooLargeError(OperatorError):
     """The trainer does not try to load this table again."""
+
+    kind = TABLE_TOO_LARGE_KIND
 
 
 def identify_load(study: Study, watch: DatasetWatch) -> Digest:

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple, cast, get_args
 
-from appliance.common.data_problems import ExceptionType
-from appliance.common.errors import MissingPackageError, OperatorError
+from appliance.common.data_problems import SITE_EXCEPTIONS, ExceptionType
+from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED, MissingPackageError, OperatorError
 
 _MAX_CAUSES = 20
 _MAX_TEXT_LENGTH = 800
@@ -37,6 +37,16 @@ _DOWNLOAD_TEXTS = (
     "offlinemodeisenabled",
 )
 """Some libraries raise a general exception, and drop its cause."""
+_DEVICE_OR_DATA_TEXTS = (
+    "busy or unavailable",
+    "dataset not found",
+    "no cuda gpus",
+    "no nvidia driver",
+    "not compiled with cuda",
+    "num_samples=0",
+    "out of memory",
+)
+"""PyTorch and torchvision raise a general exception for a missing device or dataset."""
 _DOWNLOAD_ADVICE = (
     "the code tries to download, but a trainer works offline. Run the download once on a machine with a network, and "
     "copy the cache to this site. Then name it under [data.NAME] in node.toml, as "
@@ -59,23 +69,25 @@ class Failure(NamedTuple):
         text: may quote the site's data, and stays at the site.
         exception: the built-in type that other sites may learn; None if the failure was no exception.
         file, line: the innermost frame in the bundle, by its relative path; empty and 0 if there is none.
+        kind: as in ``OperatorError``.
     """
 
     text: str
     exception: ExceptionType | None = None
     file: str = ""
     line: int = 0
+    kind: str = OperatorError.kind
 
     def __str__(self) -> str:
         if not self.file:
             return self.text
         return f"{self.text} ({self.file}, line {self.line})"
 
-    def to_error(self, prefix: str = "") -> OperatorError:
+    def to_error(self, prefix: str = "", suffix: str = "") -> OperatorError:
         """Return an error with this text, whose type tells a command which remedy applies."""
         if self.exception == "ModuleNotFoundError":
-            return MissingPackageError(f"{prefix}{self}")
-        return OperatorError(f"{prefix}{self}")
+            return MissingPackageError(f"{prefix}{self}{suffix}")
+        return OperatorError(f"{prefix}{self}{suffix}", kind=self.kind)
 
 
 def locate_failure(error: BaseException, folder: Path) -> Failure:
@@ -109,6 +121,24 @@ def advise(error: BaseException) -> str:
         if name := _find_missing_relative_file(cause):
             return _advise_on_file(name[:_MAX_NAME_LENGTH])
     return ""
+
+
+def failure_kind(error: BaseException) -> str:
+    """Return the ``OperatorError.kind`` for an exception of a study's code, by the exceptions that led to it."""
+    for cause in causes(error):
+        if isinstance(cause, OperatorError):
+            if cause.kind != OperatorError.kind:
+                return cause.kind
+        elif _depends_on_site(cause):
+            return ENVIRONMENT_FAILED
+    return CODE_FAILED
+
+
+def _depends_on_site(error: BaseException) -> bool:
+    if _shareable_type(error) in SITE_EXCEPTIONS or _is_download_error(error):
+        return True
+    text = str(error).lower()
+    return any(sign in text for sign in _DEVICE_OR_DATA_TEXTS)
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:
@@ -165,7 +195,7 @@ def _describe(error: BaseException, advice: str, file: str, line: int) -> Failur
     else:
         text = f"{name}: {_without_traceback(str(error))}"
     text = text[: _MAX_TEXT_LENGTH - len(advice)] + advice
-    return Failure(text=text, exception=_shareable_type(error), file=file, line=line)
+    return Failure(text=text, exception=_shareable_type(error), file=file, line=line, kind=failure_kind(error))
 
 
 def _without_traceback(message: str) -> str:

@@ -3,7 +3,13 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from appliance.common.errors import UNLISTED_PACKAGE_REMEDY, ApplianceError, MissingPackageError
+from appliance.common.errors import (
+    UNLISTED_PACKAGE_REMEDY,
+    MissingPackageError,
+    OperatorError,
+    prepare_command,
+    with_study_to_prepare,
+)
 from appliance.protocol.data_reports import MAX_REPORTED_PACKAGES, MAX_VERSION_LENGTH, VERSION_PATTERN
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import TaskSettings
@@ -17,21 +23,17 @@ def versions_here(task: TaskSettings) -> dict[str, str]:
     return {requirement.name: installed_version(requirement.name) for requirement in recorded_requirements(task)}
 
 
-def with_prepare_advice(text: str, study: Study) -> str:
-    """Return a message about missing packages with its remedy; unchanged unless the study has a bundle."""
-    if not study.task.bundle:
-        return text
+def add_remedy(error: OperatorError, study: Study) -> OperatorError:
+    """Return an error with the study's own command, if ``study prepare`` may correct it."""
+    if not isinstance(error, MissingPackageError) or not study.task.bundle:
+        return with_study_to_prepare(error, study.name)
+
     if study.task.requirements or study.task.packages:
-        command = f"p2pfl-node study prepare {study.name}"
-        return f"{text}; to install the study's packages, run {command}; {UNLISTED_PACKAGE_REMEDY}"
-    return f"{text}; the study lists no packages to install, which its author can add with study new --package"
-
-
-def add_remedy(error: ApplianceError, study: Study) -> str:
-    """Return an error's text with the study's own command, if ``study prepare`` may correct it."""
-    if isinstance(error, MissingPackageError):
-        return with_prepare_advice(str(error), study)
-    return str(error).replace("study prepare NAME", f"study prepare {study.name}")
+        remedy = f"{UNLISTED_PACKAGE_REMEDY}; otherwise, install the study's packages"
+        return error.with_remedy(remedy, prepare_command(study.name))
+    return error.with_remedy(
+        "the study lists no packages to install, which its author can add with study new --package"
+    )
 
 
 def describe_absent(task: TaskSettings, versions: Mapping[str, str], missing_modules: Sequence[str]) -> Iterator[str]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO
 
 import appliance
+from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
@@ -197,7 +198,7 @@ class Program:
             return Failure(*fields)
 
         status = self.wait(timeout_s=0) or 0
-        return Failure(text=describe_exit(status))
+        return exit_failure(status)
 
     def save_output(self) -> None:
         """Add the files that the program has written into its code directory to its workspace."""
@@ -227,9 +228,11 @@ class Program:
         self.wait(TERMINATION_TIMEOUT_S)
 
 
-def describe_exit(status: int) -> str:
+def exit_failure(status: int) -> Failure:
+    """Return the failure of a program that has ended without an exception."""
     if status == -signal.SIGKILL:
-        return "the program was killed, perhaps for lack of memory; give the trainer more (MemoryMax)"
+        text = "the program was killed, perhaps for lack of memory; give the trainer more (MemoryMax)"
+        return Failure(text=text, kind=ENVIRONMENT_FAILED)
     if status < 0:
-        return f"the program was killed by a signal ({signal.strsignal(-status)})"
-    return f"the program exited with status {status} before it submitted its work"
+        return Failure(text=f"the program was killed by a signal ({signal.strsignal(-status)})", kind=CODE_FAILED)
+    return Failure(text=f"the program exited with status {status} before it submitted its work", kind=CODE_FAILED)

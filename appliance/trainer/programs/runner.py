@@ -412,9 +412,9 @@ class ProgramRunner:
         server_app.program.close()
 
 
-def _describe_failure(failure: Failure, study: Study, log_path: Path) -> str:
+def _describe_failure(failure: Failure, study: Study, log_path: Path) -> OperatorError:
     content = "its output" if failure.exception is None else "the traceback"
-    return f"{add_remedy(failure.to_error(), study)}; {content} is in {log_path}"
+    return add_remedy(failure.to_error(suffix=f"; {content} is in {log_path}"), study)
 
 
 def _is_script(study: Study) -> bool:

@@ -232,7 +232,7 @@ class Cluster:
             await run_with_full_disk_retry(
                 run,
                 state=process.config.state,
-                set_unavailable=lambda _: None,
+                set_unavailable=lambda *_: None,
                 stop=process.stop,
                 notifier=notifier,
             )

@@ -80,9 +80,11 @@ def test_delete_names_the_workspace_and_the_caches_and_a_command_that_works(site
 def test_status_names_the_files_only_if_the_disk_lacks_space(site, monkeypatch, disk):
     def status():
         if disk == "full":
-            raise OperatorError(f"can't write: {DiskFullError.PHRASE}")
+            raise OperatorError("can't write", kind=DiskFullError.kind)
         node = "a" if disk == "low" else "b"
-        return SimpleNamespace(node="a", ready=True, problems=[report(LOW_DISK, node=node, megabytes=1)])
+        return SimpleNamespace(
+            node="a", ready=True, failure_kinds={}, problems=[report(LOW_DISK, node=node, megabytes=1)]
+        )
 
     monkeypatch.setattr(status_module, "NodeApi", lambda _: SimpleNamespace(status=status))
     monkeypatch.setattr(status_module, "render", lambda _: "")

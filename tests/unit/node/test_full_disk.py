@@ -50,21 +50,24 @@ async def test_node_waits_on_full_disk_and_resumes_with_space(
             raise DISK_FULL
 
     task = asyncio.create_task(
-        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=reasons.append, stop=stop, notifier=notifier)
+        run_with_full_disk_retry(
+            run, state=tmp_path, set_unavailable=lambda *reason: reasons.append(reason), stop=stop, notifier=notifier
+        )
     )
     await _until(lambda: notifier.states.count("WATCHDOG=1") > 2)
     assert notifier.states[:2] == [
         "STATUS=waiting: can't write /state/log: the disk is full; free some space",
         "READY=1",
     ]
-    [waiting_reason] = reasons
+    [(waiting_reason, kind)] = reasons
+    assert kind == "disk-full"
     assert waiting_reason.startswith(str(DISK_FULL))
     assert "waiting for space" in waiting_reason
     assert runs == [0]
     space[0] = True
     await asyncio.wait_for(task, 10)
     assert runs == [0, 1]
-    assert reasons == [waiting_reason, "the node is starting"]
+    assert reasons[1:] == [("the node is starting", "node-gone")]
     assert [record.levelname for record in caplog.records] == ["ERROR", "INFO"]
 
 
@@ -77,7 +80,7 @@ async def test_node_can_be_stopped_while_waiting_for_space(tmp_path: Path, monke
         raise DISK_FULL
 
     task = asyncio.create_task(
-        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=lambda _: None, stop=stop, notifier=notifier)
+        run_with_full_disk_retry(run, state=tmp_path, set_unavailable=lambda *_: None, stop=stop, notifier=notifier)
     )
     await _until(lambda: "READY=1" in notifier.states)
     stop.set()
@@ -93,7 +96,7 @@ async def test_other_disk_error_stops_node(tmp_path: Path) -> None:
         await run_with_full_disk_retry(
             run,
             state=tmp_path,
-            set_unavailable=lambda _: None,
+            set_unavailable=lambda *_: None,
             stop=asyncio.Event(),
             notifier=Notifier(),
         )

@@ -240,6 +240,17 @@ def test_reported_failure_is_one_line_and_clears_after_success(node: Node, site:
     assert node.trainer_status().absence is None
 
 
+def test_reported_error_keeps_its_fields(node: Node, site: Site) -> None:
+    error = OperatorError("a file is missing", kind="pinned-files", remedy="install it", command=["cp", "a b", "c"])
+    assignment = node.assign(order("train", 1, store_base(node)))
+
+    next_work(site).fail(error)
+
+    with pytest.raises(OperatorError) as raised:
+        node.wait_for_result(assignment)
+    assert raised.value.fields == error.fields
+
+
 def test_privacy_failure_raises_privacy_error(node: Node, site: Site) -> None:
     assignment = node.assign(order("train", 1, store_base(node)))
     next_work(site).fail("the budget is spent", why="privacy")

@@ -13,7 +13,7 @@ from appliance.config.prepared import prepared_directory
 from appliance.protocol.settings import IMAGE_TASK, TaskSettings
 from appliance.study_setup import prepared_weights
 from appliance.study_setup.prepared_weights import install_weights, remove_unused_weights, site_code_directory
-from appliance.trainer.loading.task_code import find_file_mismatches
+from appliance.trainer.loading.task_code import find_files_error
 
 FILES = {"models/base/config.json": b"{}", "models/base/deep/model.safetensors": b"weights"}
 
@@ -192,4 +192,4 @@ def test_installed_module_keeps_its_directory(tmp_path, config, prepared):
 def test_error_about_missing_or_other_files_names_the_command(tmp_path):
     other = write(tmp_path / "other", dict.fromkeys(FILES, b"other"))
     for directory in (None, tmp_path, other):
-        assert "study prepare NAME --weights DIR" in "; ".join(find_file_mismatches(TASK, directory))
+        assert find_files_error(TASK, directory).command[2:] == ("prepare", "NAME", "--weights", "DIR")

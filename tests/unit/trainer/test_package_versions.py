@@ -70,4 +70,4 @@ def test_shared_state_keeps_a_version_that_has_trained_and_a_private_one_has_not
 def test_site_that_lacks_a_recorded_framework_is_told_to_prepare():
     study = Study(name="s", task=TaskSettings("flower", bundle="sha256:" + "a" * 64, requirements={"flwr": "1.0"}))
     missing = MissingPackages(errors=["the package flwr"], versions={"flwr": NOT_INSTALLED})
-    assert "study prepare s" in add_remedy(missing.to_error(study.task), study)
+    assert add_remedy(missing.to_error(study.task), study).command[1:] == ("study", "prepare", "s")

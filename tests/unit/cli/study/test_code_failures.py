@@ -13,14 +13,15 @@ from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.node.status.log_events import ProblemLogger
 from appliance.node.status.study_views import _with_data_problems
 from appliance.sdk.views.studies import SiteView
-from appliance.trainer.programs.program import describe_exit
+from appliance.trainer.programs.failures import failure_kind
+from appliance.trainer.programs.program import exit_failure
 from tests.end_to_end.browser.scenes import NODES, error_fault, healthy
 from tests.unit.cli.study.test_wait import ScriptedApi
 
 MESSAGE = "KeyError: 2 (train.py, line 11); the traceback is in /state/program-output.log"
 
 
-def failing(nodes=NODES, exception="KeyError in train.py, line 11", message=MESSAGE, kind="other"):
+def failing(nodes=NODES, exception="KeyError in train.py, line 11", own_kind="code", kind="other"):
     status = healthy()
     view = replace(status.studies[0], left_s=28.0)
     sites = {**view.sites, **dict.fromkeys(nodes, SiteView.missing("task"))}
@@ -31,8 +32,8 @@ def failing(nodes=NODES, exception="KeyError in train.py, line 11", message=MESS
 
     view = _with_data_problems(replace(view, sites=sites), views)
     status = replace(status, sites=sites, nodes=views, studies=[view], fault_areas=["training"])
-    status = replace(status, failed_attempts={view.name: 2})
-    return diagnose(status, [error_fault("training", message)])
+    status = replace(status, failed_attempts={view.name: 2}, failure_kinds={view.name: own_kind})
+    return diagnose(status, [error_fault("training", MESSAGE)])
 
 
 def observe(*periods):
@@ -95,7 +96,11 @@ def test_wait_ends_with_the_place_of_the_traceback(monkeypatch):
 
 @pytest.mark.parametrize(
     "status",
-    [failing(), failing(exception=""), *(failing(exception="", message=describe_exit(status)) for status in (1, -11))],
+    [
+        failing(),
+        failing(exception="", own_kind=failure_kind(KeyError(2))),
+        *(failing(exception="", own_kind=exit_failure(status).kind) for status in (1, -11)),
+    ],
     ids=["bundle", "installed code", "exit", "segmentation fault"],
 )
 def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
@@ -110,10 +115,16 @@ def test_timer_gives_up_only_after_a_retry_however_long_it_trains(status):
     [
         {"nodes": NODES[:-1]},
         {"exception": "FileNotFoundError in train.py, line 3"},
-        {"exception": "RuntimeError in train.py, line 3", "message": "RuntimeError: No CUDA GPUs are available"},
-        {"exception": "", "message": "trainer.device is cuda, but there is no GPU"},
-        {"exception": "", "message": describe_exit(-9)},
-        {"exception": "ValueError in train.py, line 3", "message": "ValueError: ... but got num_samples=0"},
+        {
+            "exception": "RuntimeError in train.py, line 3",
+            "own_kind": failure_kind(RuntimeError("No CUDA GPUs are available")),
+        },
+        {"exception": "", "own_kind": "other"},
+        {"exception": "", "own_kind": exit_failure(-9).kind},
+        {
+            "exception": "ValueError in train.py, line 3",
+            "own_kind": failure_kind(ValueError("... but got num_samples=0")),
+        },
         {"kind": "missing-column"},
     ],
 )

@@ -166,7 +166,7 @@ async def test_close_cancels_background_tasks() -> None:
 
 async def test_full_disk_that_the_trainer_reports_gets_the_disk_remedy(executor):
     assignment = Assignment(WorkOrder("train", 1, None, Study("s")))
-    assignment.fail(str(state_error("write", Path("layers"), OSError(errno.ENOSPC, "No space left on device"))))
+    assignment.fail(state_error("write", Path("layers"), OSError(errno.ENOSPC, "No space left on device")))
     with pytest.raises(OperatorError) as raised:
         assignment.wait()
     assert absence_reason(raised.value) == "task"

@@ -88,7 +88,7 @@ def test_failure_is_shared_until_a_retry_progresses_and_without_its_kind_under_d
         first, retry = (Assignment(WorkOrder("train", 1, None, Study("s", privacy=privacy))) for _ in range(2))
         queue._enqueue(first)
         first.data_problem = "unknown-class"
-        queue.on_failure(first.order.number, "y is ICU")
+        queue.on_failure(first.order.number, OperatorError("y is ICU"))
         queue._enqueue(retry)
         assert [each.kind for each in queue.problems] == [shared]
         queue.on_progress(retry.order.number, 0.1, "")
