@@ -24,7 +24,6 @@ from appliance.sdk.views.datasets import DescriptionState, SiteDatasets
 _STATE_TEXTS: dict[DescriptionState, str] = {
     "known": "Nothing published",
     "unreachable": "Unknown, because the site is unreachable",
-    "unsupported": "Unknown until all nodes are upgraded (p2pfl-node member finalize)",
     "invalid": "Unknown, because the answer is invalid (run p2pfl-node data list there)",
 }
 _MAX_NAMED_SITES = 2

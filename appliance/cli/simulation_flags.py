@@ -10,6 +10,7 @@ from appliance.cli.shared.label_options import LABEL_PARAMETERS
 from appliance.cli.shared.options import is_given
 from appliance.cli.simulation_sites import Sources, plain_directories
 from appliance.common.errors import OperatorError
+from appliance.common.text_decoding import is_supported_encoding
 from appliance.local.experiment.plots import is_available
 from appliance.protocol.settings import MIN_UPDATES, StrategyName
 from appliance.protocol.study import Study
@@ -17,7 +18,7 @@ from appliance.system.installation import install_advice
 from appliance.task_types.registry import task_type
 from appliance.task_types.script import Script
 
-_READER_PARAMETERS = ("alpha", "decimal", "date_format", "sheet", *LABEL_PARAMETERS)
+_READER_PARAMETERS = ("alpha", "decimal", "date_format", "encoding", "sheet", *LABEL_PARAMETERS)
 _BUNDLE_PARAMETERS = ("bundle_dir", "include", "exclude", "weights")
 
 
@@ -28,6 +29,12 @@ def _reject_flags(parameters: Sequence[str], reason: str) -> None:
             continue
         if option.name in parameters and is_given(option.name):
             raise OperatorError(f"{option.opts[0]} {reason}; remove it")
+
+
+def validate_encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
+    if name is not None and not is_supported_encoding(name):
+        raise click.BadParameter(f"{name!r} is not a supported encoding; give one such as cp1252")
+    return name
 
 
 def validate_plots(directory: Path | None) -> None:

@@ -67,8 +67,8 @@ class ScriptOptions:
         draft = draft_from_entry(out.stem, name, target)
         draft = code.attach_bundle(draft, out, source=None, site=site, data=data)
         draft = code.attach_weights(draft, out, directory)
-        draft = choose_arguments(draft, self.arguments, out, target.protocol)
-        draft = choose_privacy(draft, self.epsilon, self.batch_size, target.protocol)
+        draft = choose_arguments(draft, self.arguments, out)
+        draft = choose_privacy(draft, self.epsilon, self.batch_size)
         draft = choose_watch(draft, self.watch, out)
         study = parse_valid_study(draft.text, out)
 

@@ -19,7 +19,6 @@ from appliance.common.ids import DataName, Monotonic, NodeName
 from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.config.prepared import prepared_directory
 from appliance.consent.approvals import Approvals
-from appliance.consent.privacy_limit import config_for_study
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
@@ -164,7 +163,7 @@ def _program_settings(
     from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     config = replace(config, data=dict(datasets(study)))
-    return SiteSettings.of_node(config_for_study(file, config, study), study)
+    return SiteSettings.of_node(config, study)
 
 
 def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
@@ -175,7 +174,7 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
     except OperatorError as error:
         return DryRunResult(state="failed", reason=str(error), problem="other")
 
-    result = check_readiness(order, file, config_for_study(file, config, order.study), folder)
+    result = check_readiness(order, file, config, folder)
     return replace(result, reason=_explain_sandbox(result.reason, config, folder))
 
 
@@ -199,7 +198,7 @@ def _create_session(
         record_ledger_paths(folder / "privacy", config.data)
 
     try:
-        return _load_session(config_for_study(file, config, study), folder, study, code_dir, watch, file=file)
+        return _load_session(config, folder, study, code_dir, watch, file=file)
     except OperatorError as error:
         error.args = (_explain_sandbox(str(error), config, folder),)
         raise

@@ -12,7 +12,7 @@ FRAME_SEPARATOR = b"\0"
 FIELDS_SEPARATOR = b"\1"
 """In a command's text, it precedes the fields of the result, as JSON."""
 FIELDS_VARIABLE = "P2PFL_RESULT_FIELDS"
-"""``Node`` sets it to ask a command for the fields of its result. A command of release 0.6 would reject a flag."""
+"""``Node`` sets it to ask a command for the fields of its result."""
 
 
 def encode_frame(frame: Any) -> bytes:

@@ -28,7 +28,7 @@ from appliance.system.files import fsync_directory, read_if_exists, remove_durab
 
 APPROVALS_DIR = "approved"
 _FORMAT_SUFFIX = ", format 2"
-"""Marks a study first approved with release 0.5 or later, in which datasets with a common file share their budget."""
+"""Marks a study first approved with release 0.5 or later. See ``Approvals.predates_shared_budgets``."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 _VARIANTS_SUFFIX = ".variants"
 _REFUSAL_SUFFIX = ".refused"
@@ -37,7 +37,7 @@ _REFUSAL_SUFFIX = ".refused"
 class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A site's approval of ``count`` variants of one start of a study.
 
-    Only a script's approval has ``allowed_arguments``. Release 0.7 rejects a file with that field.
+    Only a script's approval has ``allowed_arguments``.
     """
 
     study: Study
@@ -81,7 +81,10 @@ class Approvals:
         return os.access(self._refusal_path(study), os.F_OK)
 
     def predates_shared_budgets(self, study: Study) -> bool:
-        """Return whether an operator approved the study with release 0.4 or earlier."""
+        """Return whether an operator approved the study with release 0.4 or earlier, by the stored approval.
+
+        Such an approval has not shown the totals that an analysis declares.
+        """
         try:
             content = self._path(study.digest).read_bytes()
         except OSError:

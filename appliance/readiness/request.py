@@ -33,13 +33,12 @@ class StudyStart(Struct, frozen=True, kw_only=True):
 
     Attributes:
         id: the study's ``start_id``.
-        task, origins, limits_rows_per_person: as in ``WorkOrder``.
+        task, origins: as in ``WorkOrder``.
     """
 
     id: str = ""
     task: str = ""
     origins: dict[str, bool] = {}
-    limits_rows_per_person: bool = False
 
     @classmethod
     def of_details(cls, details: StudyDetails, site: NodeName, studies: Iterable[StudyDetails]) -> "StudyStart":
@@ -52,8 +51,7 @@ class StudyStart(Struct, frozen=True, kw_only=True):
         own = start_id(details.digest, details.at)
         origins = origins_at(site, details.origins)
         origins.pop(own, None)
-        is_limited = details.view.data.limits_rows_per_person
-        return cls(id=own, task=details.fingerprint, origins=origins, limits_rows_per_person=is_limited)
+        return cls(id=own, task=details.fingerprint, origins=origins)
 
 
 class ReadinessRequest(Struct, frozen=True, kw_only=True):

@@ -34,7 +34,7 @@ def slow_round_warning(rounds: Rounds, round_s: float, without_advance_s: float)
     if without_advance_s > rounds.deadline_s:
         remedy = "report progress with work.progress"
         if round_s > rounds.longest_wait_s:
-            remedy += " and set a higher rounds.max_training_s, which needs protocol 7"
+            remedy += " and set a higher rounds.max_training_s"
         return (
             f"the program ran for {without_advance_s:.0f} s without an optimizer step or a progress report, but the "
             f"deadline is {rounds.deadline_s:g} s, so this site may be left out. Raise rounds.deadline_s, or {remedy}."
@@ -43,7 +43,7 @@ def slow_round_warning(rounds: Rounds, round_s: float, without_advance_s: float)
         return ""
     return (
         f"the round took {round_s:.0f} s here, but the study waits at most {rounds.longest_wait_s:g} s, so this site "
-        "would be left out. Set a higher rounds.max_training_s, which needs protocol 7, or rounds.deadline_s."
+        "would be left out. Set a higher rounds.max_training_s or rounds.deadline_s."
     )
 
 

@@ -7,8 +7,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance.aggregation.column_counts import empty_column_report
-from appliance.aggregation.count_rounding import round_down_count
-from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.wrapping import format_warning
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
@@ -109,7 +107,6 @@ def _try_model(request: ReadinessRequest, directory: Path) -> DryRun:
         raise OperatorError(f"the study uses the task {request.start.task}, but this site has {metadata.task}")
 
     trainer = site.trainer
-    trainer.evaluation.set_row_limit(is_limited=request.start.limits_rows_per_person)
     report = trainer.dry_run(model)
     if trainer.account is not None and metadata.columns:
         empty = empty_column_report(study, metadata.columns, has_counts=metadata.has_column_counts is True)
@@ -139,7 +136,6 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     training_rows = count_samples(trainer.task.training)
     validation_rows = len(trainer.task.held_out)
     lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
-    lines += report_rows("metrics", textwrap.wrap(_describe_row_limit(study, trainer), 66))
     if trainer.account is None:
         lines.append(no_metrics_warning(study, validation_rows) or _few_persons_warning(trainer))
     else:
@@ -150,20 +146,6 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     elif site.history.removed_samples:
         lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
     return lines
-
-
-def _describe_row_limit(study: Study, trainer: Trainer) -> str:
-    """Return why the shared metrics leave out rows that no rounding explains; otherwise an empty string."""
-    rows = min(len(trainer.task.held_out), MAX_EVALUATED_SAMPLES)
-    shared = len(trainer.evaluation.indices)
-    expected = round_down_count(rows) if study.privacy.hides_row_counts else rows
-    if trainer.has_privacy_budget or shared in (0, expected):
-        return ""
-    most = max(1, trainer.evaluation.persons.max_rows)
-    return (
-        f"the shared metrics use {shared} of {rows} validation rows, at most {most} of each person, and may be "
-        "biased. A study that starts on protocol 7 uses all rows"
-    )
 
 
 def _few_persons_warning(trainer: Trainer) -> str:

@@ -173,7 +173,6 @@ class NodeApi:
         with self._open("GET", f"/v1/studies/{name}/summary", timeout_s=TIMEOUT_S) as response:
             if response.status == http.client.NOT_FOUND:
                 self.study(study, archived=True)  # rejects an unknown study
-                raise OperatorError("the node runs an older version than this command: restart the node")
             _require_ok(response)
             return _summary_decoder.decode(response.read())
 
@@ -231,8 +230,6 @@ class NodeApi:
     def reviews(self) -> dict[StudyName, Review]:
         """Return what this site last viewed under each name."""
         with self._open("GET", "/v1/reviews", timeout_s=TIMEOUT_S) as response:
-            if response.status == http.client.NOT_FOUND:
-                return {}  # a node of release 0.4 records none
             _require_ok(response)
             return _reviews_decoder.decode(response.read())
 
@@ -244,8 +241,6 @@ class NodeApi:
 
         query = urllib.parse.urlencode(fields)
         with self._open("POST", f"/v1/reviews?{query}", timeout_s=TIMEOUT_S) as response:
-            if response.status == http.client.NOT_FOUND:
-                raise OperatorError("the node runs an older version than this command: restart the node")
             if response.status != http.client.NO_CONTENT:
                 raise OperatorError.from_fields(_error_fields(response))
 

@@ -30,7 +30,6 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.commands import pipe_command, run_command
 from appliance.sdk.compared_results import fetch_compared_result
 from appliance.sdk.comparisons import compare_studies
-from appliance.sdk.metrics_dict import MetricsDict
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
 from appliance.sdk.readiness import await_readiness
 from appliance.sdk.summary_tables import summary_tables
@@ -61,7 +60,7 @@ def model_row(entry: LineageEntry) -> Row:
         **margin_columns(entry.margins),
         **fields,
         **_guarantee_columns(entry.guarantee),
-        "answer": None if entry.answer is None else MetricsDict(entry.answer),
+        "answer": None if entry.answer is None else msgspec.json.decode(msgspec.json.encode(entry.answer)),
         "absent": "; ".join(f"{node}: {reason}" for node, reason in entry.absent.items()),
         "committed_at": datetime.fromtimestamp(entry.committed_at, UTC),
     }
@@ -580,7 +579,7 @@ class Node:
         printed, _, encoded = output.partition(FRAME_SEPARATOR)
         summary, _, encoded_fields = printed.partition(FIELDS_SEPARATOR)
         text = summary.decode(errors="replace").strip()
-        fields = msgspec.json.decode(encoded_fields or b"{}")  # an older command prints none
+        fields = msgspec.json.decode(encoded_fields or b"{}")
         is_unnoticed = fields.get("personalized") and out is not None  # a path can't say so
         log.log(logging.WARNING if is_unnoticed else logging.INFO, "%s", text)
         if out is not None:

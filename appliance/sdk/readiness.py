@@ -38,9 +38,7 @@ def await_readiness(api: NodeApi, name: StudyName) -> ReadinessReport:
     warnings = list(view.warnings)
     if view.state == "failed":
         text = f"this site can't run {name}: {view.reason}"
-        if "node.toml" in view.reason and "reload" not in view.reason:
-            text += " (after a change to node.toml, run p2pfl-node reload)"
-        warnings.append(text)
+        warnings.append(f"{text} (if you change node.toml, run p2pfl-node reload)")
     elif view.state == "unknown":
         if has_dry_run:  # otherwise, this is no finding about the site
             warnings.append(f"it is unknown whether this site can run {name}: {view.reason}")
@@ -50,7 +48,7 @@ def await_readiness(api: NodeApi, name: StudyName) -> ReadinessReport:
 
 
 def _poll(api: NodeApi, name: StudyName) -> ReadinessView | None:
-    """Return the site's readiness; None if the site has no part in the study, or the node is of release 0.4."""
+    """Return the site's readiness; None if the site has no part in the study."""
     began_at = time.monotonic()
     while True:
         view = api.status(name).readiness.get(name)

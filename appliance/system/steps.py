@@ -76,7 +76,7 @@ def counting_forward_passes() -> Iterator[None]:
 
 
 class StepReporter:
-    """Reports the steps since its creation. They have their own route, which a node of release 0.7 lacks."""
+    """Reports the steps since its creation."""
 
     def __init__(self, work_number: int) -> None:
         _counters.watch_optimizers()

@@ -41,8 +41,7 @@ def model_api(config: Config, study: StudyName | None) -> NodeApi:
     if study is None:
         views = [details.view for details in api.studies(archived=False)]
     else:
-        named = api.studies(archived=True, name=study)  # a node of release 0.4 returns all studies
-        views = [details.view for details in named if details.view.name == study]
+        views = [details.view for details in api.studies(archived=True, name=study)]
 
     if views and all(view.is_analysis for view in views):
         require_training(views[-1])

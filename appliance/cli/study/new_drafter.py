@@ -31,7 +31,6 @@ from appliance.drafting.study_text import Target
 from appliance.drafting.threshold_choice import choose_threshold
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import DIRECTORY_DATASET, MIN_UPDATES, Data
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.readiness.start import StartCheck
 
 
@@ -84,10 +83,10 @@ class Drafter:
         draft = options.code.attach_bundle(draft, self.out, options.source, self.site)
         if self.images is None:  # a classifier's draft has pinned its own weights
             draft = options.code.attach_weights(draft, self.out, self._code_dir)
-        draft = record_packages(draft, self.out, options.code, self.site, self._protocol)
-        draft = choose_arguments(draft, options.arguments, self.out, self._protocol)
+        draft = record_packages(draft, self.out, options.code, self.site)
+        draft = choose_arguments(draft, options.arguments, self.out)
         if options.has_script:
-            draft = choose_privacy(draft, options.epsilon, options.batch_size, self._protocol)
+            draft = choose_privacy(draft, options.epsilon, options.batch_size)
         draft = choose_watch(draft, options.watch, self.out)
         draft = choose_rounds(draft, options.rounds, self.out)
         if options.rounds is None and options.source is None:
@@ -98,7 +97,7 @@ class Drafter:
         return self._with_threshold(draft), other_data
 
     def _with_threshold(self, draft: Draft) -> Draft:
-        return choose_threshold(draft, self.options.threshold, self.out, self._protocol)
+        return choose_threshold(draft, self.options.threshold, self.out)
 
     def _from_study_file(self, source: Path) -> Draft:
         code_dir = self._code_dir or source.absolute().parent
@@ -240,21 +239,13 @@ class Drafter:
         return self.site.config.studies.code
 
     def _target(self, dataset: str) -> Target:
-        """Return the dataset, the number of sites and the protocol version that the study is written for."""
+        """Return the dataset and the number of sites that the study is written for."""
         cluster = self.cluster
         if cluster is None:
             return Target(data=dataset, members=len(self.options.sites) or MIN_UPDATES)
 
         sites = self.options.sites or cluster.members
-        return Target(data=dataset, members=len(sites), protocol=self._protocol)
-
-    @property
-    def _protocol(self) -> int:
-        if self.cluster is None:
-            return PROTOCOL_VERSION
-        if self.cluster.is_node_running:
-            return self.cluster.protocol
-        return self.cluster.config.cluster.protocol
+        return Target(data=dataset, members=len(sites))
 
     def _find_descriptions(self) -> DescribedSites | None:
         """Return the descriptions to draft from; None if the draft reads tables."""

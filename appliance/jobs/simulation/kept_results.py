@@ -72,6 +72,7 @@ def _study_view(state: StudyState, sites: Sequence[str]) -> StudyView:
         name=state.study.name,
         state="paused" if state.state == "paused" else "finished",
         text="simulated",
+        phrase="simulated",
         cause=state.state_reason,
         round=None,
         model=None,

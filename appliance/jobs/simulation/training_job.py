@@ -119,7 +119,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
                 code_dir = stack.enter_context(code_folder(self.bundle, study.task, setups[0].code_dir))
                 setups = [dataclasses.replace(setup, code_dir=code_dir) for setup in setups]
 
-            simulation = Simulation(study, setups, Path(cache), bundle=program, base=self.base, cluster=self.cluster)
+            simulation = Simulation(study, setups, Path(cache), bundle=program, base=self.base)
             try:
                 return self._compare_strategies(simulation, study, caller)
             except PrivacyError as error:
@@ -132,7 +132,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             except InvalidValueError as error:
                 if not error.needs_format or self.sites.configs:
                     raise
-                raise OperatorError(f"{error}. Without --config, pass --decimal or --date-format") from None
+                raise error.with_further_remedy("without --config, pass --decimal or --date-format") from None
 
     def _compare_strategies(self, simulation: Simulation, study: Study, caller: Caller) -> SimulationResult:
         curves: dict[StrategyName, Curve] = {name: {} for name in self.aggregations}

@@ -27,7 +27,7 @@ class SealedRound:
         self.residuals = dict(residuals)
         self.rejections: dict[NodeName, str] = {}
         self._base = base
-        self._aggregation = RoundAggregation(plan.study, plan.initial, plan.kind, plan.protocol)
+        self._aggregation = RoundAggregation(plan.study, plan.initial, plan.kind)
         self._strategy = self._aggregation.start(open_base=lambda: base, read_base=lambda: base)
         self._statistics: list[Counts | ColumnReport] = []
 

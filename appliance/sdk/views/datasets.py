@@ -8,7 +8,7 @@ from msgspec import Struct
 from appliance.common.ids import DataName, NodeName
 from appliance.protocol.data_descriptions import DataDescription
 
-DescriptionState = Literal["known", "unreachable", "unsupported", "invalid"]
+DescriptionState = Literal["known", "unreachable", "invalid"]
 
 
 class SiteDatasets(Struct, frozen=True, kw_only=True):
@@ -16,8 +16,7 @@ class SiteDatasets(Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: ``known`` if ``datasets`` is the site's answer, which is empty if it has published nothing. Otherwise,
-            why its descriptions are unknown: it is ``unreachable``, the cluster's protocol has no
-            descriptions (``unsupported``), or its answer is ``invalid``.
+            why its descriptions are unknown: it is ``unreachable``, or its answer is ``invalid``.
         withheld: for this node's own site, why each of its outdated descriptions is no longer published.
     """
 
