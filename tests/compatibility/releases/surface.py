@@ -1,6 +1,6 @@
 """Extracts the public surface from the code. ``python -m tests.compatibility.releases.surface`` prints it as JSON.
 
-Each release records its surface in this directory, and test_surface.py checks later versions against it. When code
+surface.json is that of the last release, and test_surface.py checks this checkout against it. When code
 moves, update the import paths in the tables below. Their keys are part of the records and must not change.
 """
 
@@ -177,18 +177,6 @@ def surface() -> dict[str, Any]:
         "formats": {name: fields(_resolve(target)) for name, target in FORMATS.items()},
     }
     return json.loads(json.dumps(sections))  # type: ignore[no-any-return]
-
-
-def load_record(path: Path) -> dict[str, Any]:
-    """Return a release's recorded surface, with the fields of array structs keyed by position only.
-
-    The records up to release 0.4 key such a field as ``POSITION:NAME``, although the name is never sent or stored.
-    """
-    record: dict[str, Any] = json.loads(path.read_text())
-    for section in ("given", "answers", "formats"):
-        for name, entries in record[section].items():
-            record[section][name] = {re.sub(r"\b(\d+):\w+", r"\1", key): entry for key, entry in entries.items()}
-    return record
 
 
 def _resolve(target: str) -> Any:

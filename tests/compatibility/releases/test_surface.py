@@ -1,4 +1,4 @@
-"""The surface of earlier releases keeps working: commands, flags, keys, requests, metrics and Python names."""
+"""The surface of the last release keeps working: commands, flags, keys, requests, metrics and Python names."""
 
 import copy
 import importlib
@@ -12,22 +12,13 @@ import msgspec
 import pytest
 
 import p2pfl_node
-from tests.compatibility.releases.surface import PYTHON, ROOT, fields, load_record, surface
+from tests.compatibility.releases.surface import PYTHON, ROOT, fields, surface
 
-RELEASES = sorted(Path(__file__).parent.glob("*.json"))
+RECORD = Path(__file__).with_name("surface.json")
 OUTPUT_SECTIONS = {"answers"}
-"""Sections that users read. All others are written by users or by earlier nodes."""
-EXEMPT_FORMATS = {
-    "b76272b": (
-        "formats / mesh / <DatagramKey",  # key agreement for datagrams, which later releases do not send
-        "formats / consensus datagram /",  # unsigned; later releases sign
-        "formats / leader's statement / <Roster>",  # their rounds end before the two versions communicate
-        "formats / consensus/log / <entry>.0.4",  # Entry.request: reserved, but never written
-    )
-}
-"""Formats that a release's nodes send only to each other, or never. Later releases need not read them."""
-LIFTED_LIMITS = ("given / node.toml / envelopes.max_message_mib: default changed from 64 to None",)
-"""Defaults that only rejected input, and were lifted. A value that an operator has written still applies."""
+"""Sections that users read. All others are written by users or by the last release."""
+INTENDED_CHANGES = ()
+"""The beginnings of the changes that the changelog names, or that concern nothing in the manual."""
 LOWER_BOUNDS, UPPER_BOUNDS = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
 
 Surface = dict[str, Any]
@@ -129,11 +120,10 @@ def current_surface() -> Surface:
     return surface()
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
-def test_surface_is_compatible_with_release(release: Path, current_surface: Surface) -> None:
-    exempt = EXEMPT_FORMATS.get(release.stem, ()) + LIFTED_LIMITS
-    missing = [line for line in breaking_changes(load_record(release), current_surface) if not line.startswith(exempt)]
-    assert not missing, "\n".join([f"incompatible changes since {release.stem}:", *missing])
+def test_surface_is_compatible_with_the_last_release(current_surface: Surface) -> None:
+    changes = breaking_changes(json.loads(RECORD.read_text()), current_surface)
+    unintended = [line for line in changes if not line.startswith(INTENDED_CHANGES)]
+    assert not unintended, "\n".join(unintended)
 
 
 @pytest.mark.slow
@@ -217,13 +207,6 @@ def test_renamed_field_of_map_struct_is_detected() -> None:
     assert "formats / message / node: was removed" in breaking_changes(before, current)
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
-def test_loaded_record_keeps_every_field(release: Path) -> None:
-    loaded = load_record(release)["formats"]
-    for name, entries in json.loads(release.read_text())["formats"].items():
-        assert list(loaded[name].values()) == list(entries.values())
-
-
 def test_public_names_are_identical_under_all_import_paths() -> None:
     """A task that was written for an earlier release is a ``p2pfl_node.Task``, too."""
     assert {name for name in dir(p2pfl_node) if name in p2pfl_node.__all__} == set(p2pfl_node.__all__)
@@ -257,15 +240,3 @@ def test_signature_may_only_gain_trailing_optional_parameters() -> None:
     assert breaking_changes(function("self", "a"), function("self", "a", "b?")) == []
     for other in (function("self"), function("self", "a", "b"), function("self", "b", "a")):
         assert len(breaking_changes(function("self", "a"), other)) == 1
-
-
-def test_upgrade_page_names_every_key_to_remove_before_a_downgrade() -> None:
-    released = load_record(Path(__file__).with_name("3f1efdde.json"))["given"]["node.toml"]
-    added = surface()["given"]["node.toml"].keys() - released.keys()
-    page = (ROOT / "docs/operations/upgrade.md").read_text(encoding="utf-8")
-    section = page.partition("\n## From 0.7 to 0.8\n")[2].partition("\n## ")[0]
-    assert section
-    paragraph = section.partition("**Before a downgrade**")[2].partition("\n\n")[0]
-
-    outermost = [key for key in added if key.rpartition(".")[0] not in added]
-    assert [key for key in outermost if f"`{key.removeprefix('data.*.')}`" not in paragraph] == []

@@ -12,6 +12,7 @@ import functools
 import re
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import msgspec
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from appliance.cluster.raft.membership import Membership, decode_membership, enc
 from appliance.cluster.raft.messages import Entry
 from appliance.common.errors import RemoteError
 from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REASON
+from appliance.node.handlers.protocol_upgrade import ProtocolUpgradeHandler
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.operator_requests import (
@@ -34,9 +36,11 @@ from appliance.protocol.operator_requests import (
     decode_site_request,
 )
 from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.simulated.virtual.byzantine_anchors import ANCHOR_ATTACKS, forge_anchor_entry
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS
 from tests.simulated.virtual.consortium import Consortium
+from tests.simulated.virtual.earlier_release import EarlierRelease
 from tests.simulated.virtual.forgery import change_field
 from tests.simulated.virtual.histories import HistoryResult, main, play
 from tests.simulated.virtual.operators import start, submit_in_background, submit_request, toy_study
@@ -198,7 +202,7 @@ class Adversary:
             "restate": lambda: members,
             "rollback": lambda: self.rollback(1, self.random.choice([None, self.random.randbytes(16)])),
             "model": lambda: self.next_model(digest=self.node._core.lineage.get(1).digest),
-            "upgrade": lambda: ProtocolUpgrade(2, {}),
+            "upgrade": lambda: ProtocolUpgrade(PROTOCOL_VERSION, {}),
         }
         return encode_entry(builders[name]())
 
@@ -217,16 +221,14 @@ def _request_for(attack, random, other):
 
 
 def _draw_settings(attack, random):
-    method, kind, name = attack
+    _, kind, name = attack
     exchange = "sum" if kind is MaskedSum or name == "is_better" else random.choice(["sum", "sum", "sealed"])
-    is_upgraded = name == "upgrade" or (kind is ProtocolUpgrade and method == "change")
     privacy = Privacy(exchange, trusted_sites=exchange == "sealed")
-    if exchange == "sum" and not is_upgraded and random.random() < (0.8 if name in ("is_better", "reports") else 0.5):
+    if exchange == "sum" and random.random() < (0.8 if name in ("is_better", "reports") else 0.5):
         privacy = replace(privacy, site_metrics="shared")
     return {
         "nodes": random.choice([4, 4, 5]),
         "privacy": privacy,
-        "protocol": 1 if is_upgraded else 2,
         "consensus": SLOW_HEARTBEATS,
         "rounds": Rounds(interval_s=0.0, deadline_s=60.0),
     }
@@ -236,8 +238,24 @@ async def _run_history(attack, exchange, random, cluster):
     method, kind, name = attack
     if method == "anchors" and name != "migrate":
         Consortium(cluster).found()
-    cluster.start()
-    await cluster.wait_for_round(2)
+
+    attacks_upgrade = name == "upgrade" or (kind is ProtocolUpgrade and method == "change")
+    if not attacks_upgrade:
+        cluster.start()
+        await cluster.wait_for_round(2)
+        return await _attack(attack, exchange, random, cluster)
+
+    with EarlierRelease() as release:
+        cluster.start()
+        await cluster.wait_for_round(2)
+        with mock.patch.object(ProtocolUpgradeHandler, "advance"):  # the upgrade waits for ``Finalize``
+            await release.install(cluster, *cluster.configs)
+            await cluster.run(5)
+            return await _attack(attack, exchange, random, cluster)
+
+
+async def _attack(attack, exchange, random, cluster):
+    method, kind, name = attack
     if name == "study":
         await start(cluster, "node0", toy_study("other"))
     leader = await cluster.wait_for_leader()

@@ -10,7 +10,6 @@ from appliance.common.ids import NodeName
 from appliance.config.cluster_file import ClusterFile, MemberFile, encode_file
 from appliance.config.config import load
 from appliance.protocol.operator_requests import AdmitMember
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.anchors import create_member, found
 from tests.simulated.virtual.cluster import Cluster
 from tests.simulated.virtual.operators import submit_request
@@ -32,13 +31,10 @@ class Consortium:
         self.members[name], self.authorities[name] = create_member(directory, name, address)
         return self.members[name]
 
-    def found(
-        self, founders: Iterable[NodeName] = (), *, migrates: bool = False, protocol: int = PROTOCOL_VERSION
-    ) -> ClusterFile:
+    def found(self, founders: Iterable[NodeName] = (), *, migrates: bool = False) -> ClusterFile:
         """Make the cluster file, and join with it at each founder."""
         names = list(founders or self.members)
         file = found(self.name, [self.members[name] for name in names])
-        file = msgspec.structs.replace(file, protocol=protocol)
         for name in names:
             self.join(name, file, migrates=migrates)
         return file

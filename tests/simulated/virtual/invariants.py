@@ -4,8 +4,6 @@ import hashlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from msgspec import UNSET
-
 from appliance.cluster.raft.membership import Membership, decode_membership
 from appliance.cluster.raft.messages import Entry, Index
 from appliance.cluster.raft.ready import Role
@@ -16,7 +14,6 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.node.node import RunningNode
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.protocol.operator_requests import CommittedChange
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 from tests.simulated.virtual.commits import CommitChecker
 from tests.simulated.virtual.request_effects import RequestEffects, hash_studies
 
@@ -184,13 +181,13 @@ class Invariants:
     def _check_sum(self, masked_sum: MaskedSum, studies: Studies, index: Index) -> None:
         """Check that all sums on a base model have the same sites: their difference would reveal one site's data.
 
-        From protocol 2, a later sum lacks exactly the sites that the log shows to refuse the study or, if it started
+        A later sum lacks exactly the sites that the log shows to refuse the study or, if it started
         before protocol 3, to be removed.
         """
         state, members = studies.by_name[masked_sum.study], self._sites_at(index)
         key = masked_sum.study, state.started_by, state.started_at
         sites = self._sum_members.setdefault((key, masked_sum.base), masked_sum.members)
-        if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
+        if sites is not masked_sum.members:
             remaining = [site for site in sites if site in members or state.initial_sites]
             sites = tuple(site for site in remaining if state.approvals.get(site) is not False)
         if not state.study.kind.has_model:
@@ -202,7 +199,7 @@ class Invariants:
         assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
         unlisted = set(filter(state.study.includes, members)) - {*masked_sum.members, *masked_sum.absent}
         assert all(map(state.study.includes, masked_sum.members)), "a sum has a member that is not one of its sites"
-        assert not unlisted or studies.protocol < 3, f"{unlisted} are neither in a sum nor absent"
+        assert not unlisted, f"{unlisted} are neither in a sum nor absent"
 
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
         key = state.study.name, state.started_by, state.started_at
@@ -248,7 +245,7 @@ class Invariants:
         """Check that a rollback has the digest of its target, has no updates, and undoes no operator's rollback."""
         assert model.digest == lineage[to].digest, "invariant 2: a rollback differs from its target"
         assert model.updates == 0, "invariant 4: a rollback has updates"
-        if model.request is None and model.study_digest is not UNSET:  # protocol 1 may undo an operator's rollback
+        if model.request is None:
             since = max((each.version for each in lineage if each.request is not None), default=0)
             assert model.digest in {each.digest for each in lineage[since:]}, "an operator's rollback is undone"
 

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from appliance.protocol.settings import Consensus, Data, Delivery, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.consortium import Consortium
 
@@ -55,13 +54,13 @@ def slow_ticks():
 
 
 @contextlib.asynccontextmanager
-async def consortium(folder, founders=4, spare=0, *, asking=(), protocol=PROTOCOL_VERSION):
+async def consortium(folder, founders=4, spare=0, *, asking=()):
     """Yield the cluster and its trust anchors. The spare nodes can be admitted later."""
     with slow_ticks():
         async with running(folder, nodes=founders + spare, start=False, consensus=CONSENSUS) as cluster:
             names = sorted(cluster.configs)[:founders]
             anchors = Consortium(cluster)
-            anchors.found(names, protocol=protocol)
+            anchors.found(names)
             prepare_sites(cluster, asking)
             cluster.start(*names)
             await cluster.wait_for_leader()

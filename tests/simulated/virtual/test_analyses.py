@@ -249,10 +249,3 @@ async def test_member_cannot_start_an_analysis_from_invented_totals(tmp_path):
         forged = jobs.create_initial_transcript(replace(study, description="other"), "")
         with pytest.raises(OperatorError, match="without totals"):
             await cluster["node1"]._dispatcher.handlers.requests.submit(StartStudy(study, forged))
-
-
-@on_virtual_time
-async def test_protocol_1_rejects_analyses(tmp_path):
-    async with with_tables(tmp_path, protocol=1) as cluster:
-        with pytest.raises(OperatorError, match=r"task\.kind"):
-            await start(cluster, "node1", analysis())

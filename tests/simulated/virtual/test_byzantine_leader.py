@@ -15,7 +15,6 @@ from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.test_credentials import run_pki
 
 SUM = Privacy(exchange="sum")
-BOTH_PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
 SAMPLE = [
     ("change", GlobalModel, "updates"),
     ("change", GlobalModel, "is_better"),
@@ -51,10 +50,9 @@ def voters_seen_by_others(cluster, adversary):
 
 
 @pytest.mark.release
-@BOTH_PROTOCOLS
 @on_virtual_time
-async def test_leader_cannot_demote_voter_to_learner(tmp_path, protocol):
-    async with running(tmp_path, protocol=protocol) as cluster:
+async def test_leader_cannot_demote_voter_to_learner(tmp_path):
+    async with running(tmp_path) as cluster:
         adversary = await compromise_leader(cluster)
         await adversary.propose(*adversary.unrequested("demote"))
         await cluster.until(lambda: any("not signing entry" in str(each) for each in cluster.faults().values()))
@@ -75,12 +73,11 @@ async def test_membership_payload_in_no_op_entry_is_rejected(tmp_path):
 
 
 @pytest.mark.release
-@BOTH_PROTOCOLS
 @pytest.mark.parametrize("as_learner_first", [False, True])
 @on_virtual_time
-async def test_leader_cannot_add_nonexistent_voter(tmp_path, protocol, as_learner_first):
+async def test_leader_cannot_add_nonexistent_voter(tmp_path, as_learner_first):
     """With a nonexistent fifth voter, the three honest nodes would have no quorum."""
-    async with running(tmp_path, nodes=4, protocol=protocol) as cluster:
+    async with running(tmp_path, nodes=4) as cluster:
         adversary = await compromise_leader(cluster)
         voters = adversary.raft.voters.voters
         if as_learner_first:
@@ -93,12 +90,11 @@ async def test_leader_cannot_add_nonexistent_voter(tmp_path, protocol, as_learne
         assert voters_seen_by_others(cluster, adversary) == {tuple(sorted(cluster.configs))}
 
 
-@BOTH_PROTOCOLS
 @pytest.mark.parametrize("forgery", ["no updates", "fabricated sum"])
 @on_virtual_time
-async def test_model_without_genuine_masked_sum_is_not_committed(tmp_path, forgery, protocol):
+async def test_model_without_genuine_masked_sum_is_not_committed(tmp_path, forgery):
     rounds = Rounds(interval_s=20.0, deadline_s=60.0)
-    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds, protocol=protocol) as cluster:
+    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds) as cluster:
         adversary = await compromise_leader(cluster, 2)
         core, models = adversary.node._core, adversary.node._services.models
         head, names = core.lineage.head, tuple(sorted(cluster.configs))

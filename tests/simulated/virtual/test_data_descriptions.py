@@ -64,12 +64,3 @@ async def test_failing_silent_and_removed_members_are_told_apart(tmp_path):
         await cluster.until(lambda: "node3" not in cluster["node0"].members().voters)
         assert "node3" not in await collect(cluster)
         assert not (await collect(cluster, "node3"))["node0"].datasets
-
-
-@on_virtual_time
-async def test_protocol_3_asks_no_peer(tmp_path):
-    async with running(tmp_path, nodes=3, protocol=3) as cluster:
-        await cluster.wait_for_leader()
-        read = publish(cluster, "node1", DATASETS)
-        assert (await collect(cluster))["node1"].state == "unsupported"
-        assert read.call_count == 0

@@ -88,17 +88,6 @@ async def test_report_stays_at_site_with_epsilon(tmp_path):
         assert sites_that_know_the_count(cluster) == ["node1"]
 
 
-@on_virtual_time
-async def test_protocol_3_trains_on_without_metrics_of_changed_site(tmp_path):
-    async with running(tmp_path, protocol=3, **plan(tmp_path, "sum", 3, {}, {}, {})) as cluster:
-        view = (await report_from_round_3(cluster)).view
-        assert not view.data.sites
-        before, after = cluster.lineage[3:5]
-        assert after.updates == 3
-        assert after.judged.samples < before.judged.samples
-        assert "member finalize" in str(cluster["node1"].status().studies[0].notes)
-
-
 @pytest.mark.release
 @on_virtual_time
 async def test_column_in_another_unit_is_reported_after_change(tmp_path):

@@ -26,11 +26,10 @@ PLAN = {"nodes": 4, "privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, 
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("protocol", "round_trips"), [(4, 9), (3, 11)])
 @on_virtual_time
-async def test_round_trips_of_a_small_round(tmp_path, protocol, round_trips):
-    counts = await training_round(tmp_path, 3, protocol=protocol)
-    assert counts["round_trips"] == pytest.approx(round_trips, abs=0.3)
+async def test_round_trips_of_a_small_round(tmp_path):
+    counts = await training_round(tmp_path, 3)
+    assert counts["round_trips"] == pytest.approx(9, abs=0.3)
 
 
 def has_pending_entry(cluster, name):

@@ -188,7 +188,7 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
             list(check.check(file, authority, []))
     file.write_text(json.dumps(beginning))
     with pytest.raises(check.VerificationError, match="missing"):
-        check.check(file, authority, [], retained=3)  # only 0.2 pruned old versions, and these are of protocol 2
+        check.check(file, authority, [], retained=3)  # only 0.2 pruned old versions
     file.write_bytes(content)
     with pytest.raises(check.VerificationError, match="not a version"):
         list(check.check(file, authority, [file]))
@@ -243,21 +243,18 @@ async def test_evidence_forged_with_one_members_key_is_rejected(tmp_path: Path) 
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("name", "protocol", "reason"),
+    ("name", "reason"),
     [
-        ("plain", 2, "belongs to another study$"),
-        ("toy", 2, r"another study .*this name"),
-        ("toy", 1, "budget of epsilon 1,"),
+        ("plain", "belongs to another study$"),
+        ("toy", r"another study .*this name"),
     ],
 )
 @on_virtual_time
-async def test_evidence_with_versions_of_another_study_is_rejected(
-    tmp_path: Path, name: str, protocol: int, reason: str
-) -> None:
+async def test_evidence_with_versions_of_another_study_is_rejected(tmp_path: Path, name: str, reason: str) -> None:
     """The forgery needs no key: it combines the study and approvals of one file with the versions of another."""
     private = Privacy(trusted_sites=True, epsilon=1.0)
     rounds = Rounds(last=2, interval_s=0.0)
-    async with running(tmp_path, nodes=4, privacy=private, rounds=rounds, protocol=protocol) as cluster:
+    async with running(tmp_path, nodes=4, privacy=private, rounds=rounds) as cluster:
         await cluster.wait_for_round(3)
         await cluster.run(1)
         first = json.loads(await read_evidence(cluster, "node1", "toy"))

@@ -72,7 +72,7 @@ async def start_next_study(cluster: Cluster, name: NodeName = "node0") -> None:
 
 @on_virtual_time
 async def test_founding_cluster_file_verifies_evidence_after_members_and_keys_changed(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=5, protocol=2, start=False) as cluster:
+    async with running(tmp_path, nodes=5, start=False) as cluster:
         consortium = await found(cluster)
         founding = found_with(consortium.name, [consortium.members[name] for name in FOUNDERS])
         root, early = save(cluster, founding, "founding"), await export(cluster, "node1")
@@ -129,7 +129,7 @@ async def test_founding_cluster_file_verifies_evidence_after_members_and_keys_ch
 @pytest.mark.release
 @on_virtual_time
 async def test_study_that_spans_a_migration_needs_both_roots(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2) as cluster:
+    async with running(tmp_path, nodes=4) as cluster:
         await cluster.wait_for_round(1)
         before = await export(cluster, "node1")
         root = save(cluster, Consortium(cluster).found(migrates=True), "founding")
@@ -186,7 +186,7 @@ async def test_evidence_outlasts_renewals_and_the_ca(tmp_path: Path, monkeypatch
 @pytest.mark.release
 @on_virtual_time
 async def test_gap_after_a_snapshot_is_named_and_another_member_fills_it(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, start=False, compact_after=4) as cluster:
+    async with running(tmp_path, nodes=4, start=False, compact_after=4) as cluster:
         root = save(cluster, (await found(cluster)).export("node0"), "founding")
         for name in ("node2", "node3"):
             await cluster.stop(name)
@@ -206,7 +206,7 @@ async def test_evidence_outlasts_the_lineage_but_not_its_study(tmp_path: Path, m
     monkeypatch.setattr(store, "MIN_TRIM_BYTES", 1000)
     reduce_limits(monkeypatch, 4, 4)
     allow_gaps(monkeypatch)
-    async with running(tmp_path, nodes=3, protocol=2, start=False) as cluster:
+    async with running(tmp_path, nodes=3, start=False) as cluster:
         root = save(cluster, Consortium(cluster).found(), "founding")
         cluster.start()
         await cluster.wait_for_round(16)

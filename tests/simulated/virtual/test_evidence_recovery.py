@@ -35,7 +35,7 @@ from tests.simulated.virtual.test_recovery import recover
 from tests.simulated.virtual.test_trust_anchors import FOUNDERS, found, membership
 
 TERM = 1_000_001
-OPTIONS = {"nodes": 4, "protocol": 2, "rounds": Rounds(last=100, interval_s=3.0), "consensus": SLOW_HEARTBEATS}
+OPTIONS = {"nodes": 4, "rounds": Rounds(last=100, interval_s=3.0), "consensus": SLOW_HEARTBEATS}
 
 
 def text(content):

@@ -5,7 +5,7 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.node.handlers.request_processor import RequestProcessor
 from appliance.protocol.messages import ForwardedRequest
-from appliance.protocol.operator_requests import AddMember, Finalize, RemoveMember, RollBack, SetStudyState
+from appliance.protocol.operator_requests import AddMember, RemoveMember, RollBack, SetStudyState
 from appliance.protocol.settings import Rounds
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
@@ -37,14 +37,13 @@ async def assert_unconfirmed(cluster, site, *requests):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("protocol", [1, 2])
 @on_virtual_time
-async def test_request_fails_if_leader_commits_nothing(tmp_path, monkeypatch, protocol):
-    async with running(tmp_path, protocol=protocol, **SETTINGS) as cluster:
+async def test_request_fails_if_leader_commits_nothing(tmp_path, monkeypatch):
+    async with running(tmp_path, **SETTINGS) as cluster:
         site = await find_follower(cluster)
         monkeypatch.setattr(RequestProcessor, "execute", claim_success)
         removals = RemoveMember(site), RemoveMember(cluster.leader)
-        await assert_unconfirmed(cluster, site, STOP, ADD, RollBack(0), Finalize(), *removals)
+        await assert_unconfirmed(cluster, site, STOP, ADD, RollBack(0), *removals)
 
 
 @on_virtual_time

@@ -1,4 +1,4 @@
-"""Secure aggregation with faulty or unusual sites, a Byzantine leader, and an upgrade in mid-round."""
+"""Secure aggregation with faulty or unusual sites, and a Byzantine leader."""
 
 import math
 
@@ -8,14 +8,13 @@ from msgspec.structs import replace
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import parse_model, read_network_layout
-from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES
 from appliance.protocol.model_metadata import Norms
-from appliance.protocol.operator_requests import Finalize, RollBack, SetStudyState
+from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.secagg_messages import MaskedRanges, Ranges, SharesMissing, SharesStored
 from appliance.protocol.settings import Privacy, Rounds, Training
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.simulated.virtual.cluster import TOY, running
+from tests.simulated.virtual.earlier_release import running_earlier
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, set_approval, submit_request
 from tests.simulated.virtual.site_faults import claim_metrics, claim_rows, mask_garbage, scale_updates
@@ -66,8 +65,10 @@ def change_messages(cluster, name, change):
 @pytest.mark.release
 @on_virtual_time
 async def test_invalid_sums_pause_study_which_trains_all_its_rounds_once_site_is_removed(tmp_path):
-    """Under protocol 3, the same-cohort rule outlasts the removal, and a new study continues from the model."""
-    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(3), protocol=2) as cluster:
+    """Only in a study that began before protocol 3 does a removal release a site from the same-cohort rule."""
+    async with running_earlier(tmp_path, 2, nodes=4, privacy=SUM, rounds=rounds(3)) as (cluster, release):
+        await cluster.wait_for_round(0)
+        await release.upgrade(cluster)
         faulty = await follower_after_round(cluster, 2)
         mask_garbage(cluster, faulty)
         await cluster.until(lambda: study(cluster).state != "open")
@@ -90,11 +91,9 @@ async def test_invalid_statistics_rounds_pause_study_that_has_no_rounds_left(tmp
         assert (study(cluster).state, study(cluster).state_reason) == ("paused", PAUSED_AFTER_FAILURES)
 
 
-@pytest.mark.ci_cases("refusal-3")
-@pytest.mark.parametrize(("release", "protocol"), [("removal", 2), ("refusal", 2), ("refusal", 3)])
 @on_virtual_time
-async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(tmp_path, release, protocol):
-    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds(), protocol=protocol) as cluster:
+async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(tmp_path):
+    async with running(tmp_path, nodes=4, privacy=SUM, rounds=rounds()) as cluster:
         site = await follower_after_round(cluster, 3)
         cluster[site]._services.trainer.gone = True
         await cluster.until(lambda: cluster.lineage[-1].updates == 3)
@@ -102,10 +101,7 @@ async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(
         rollback = cluster.lineage[-1]
         await cluster.run(10)
         assert cluster.lineage[-1] == rollback, "a site's silence must not release it"
-        if release == "removal":
-            await remove_member(cluster, site)
-        else:
-            await set_approval(cluster, site, "toy", approves=False)
+        await set_approval(cluster, site, "toy", approves=False)
         await cluster.until(lambda: cluster.lineage[-1] != rollback, within_s=30)
         model = cluster.lineage[rollback.round + 1]
         assert (model.base, model.updates, model.judged) == (cluster.lineage[2].digest, 3, None)
@@ -275,42 +271,3 @@ async def test_every_node_names_required_member_that_withholds_its_ranges(tmp_pa
         del vars(cluster[faulty]._services.mesh)["send"]
         await wait_for_end(cluster)
         assert not any(map(names_it, cluster.up.values()))
-
-
-def _is_in(phase, core):
-    aggregator, has_sum = core.aggregator, core.studies.masked_sum is not None
-    return {
-        "training": aggregator.phase is AggregatorPhase.COLLECTING and aggregator.cohort is None,
-        "masking": aggregator.cohort is not None,
-        "replicating the sum": aggregator.phase is AggregatorPhase.REPLICATING and not has_sum,
-        "unmasking": aggregator.phase is AggregatorPhase.UNMASKING,
-        "replicating the model": aggregator.phase is AggregatorPhase.REPLICATING and has_sum,
-    }[phase]
-
-
-@pytest.mark.ci_cases("masking")
-@pytest.mark.parametrize("phase", ["training", "masking", "replicating the sum", "unmasking", "replicating the model"])
-@on_virtual_time
-async def test_upgrade_in_each_phase_of_round_loses_no_round(tmp_path, phase):
-    async with running(tmp_path, nodes=4, protocol=1, privacy=SUM, rounds=rounds(3, deadline_s=30.0)) as cluster:
-        await cluster.wait_for_round(2)
-        leader = await cluster.wait_for_leader()
-        core = cluster[leader]._core
-        advance, is_held = core.aggregator._advance, True
-
-        def advance_until_phase(now, **options):
-            if not (is_held and _is_in(phase, core)):
-                return advance(now, **options)
-            pending, core.aggregator._actions = core.aggregator._actions, []
-            return pending
-
-        vars(core.aggregator)["_advance"] = advance_until_phase
-        if phase == "unmasking":
-            vars(cluster[leader]._dispatcher.handlers.secagg.aggregator)["advance"] = lambda: None
-        await cluster.until(lambda: _is_in(phase, core))
-        await submit_request(cluster, leader, Finalize())
-        is_held = False
-        vars(cluster[leader]._dispatcher.handlers.secagg.aggregator).pop("advance", None)
-        await wait_for_end(cluster)
-        assert [model.updates for model in cluster.lineage] == [0, 4, 4, 4, 4, 4]
-        assert (core.studies.protocol, len(cluster.invariants.leaders), cluster.faults()) == (PROTOCOL_VERSION, 1, {})

@@ -187,7 +187,7 @@ async def test_views_are_built_in_batches_and_only_once(tmp_path):
             assert_cache_is_current(node)
 
         await assert_prepared_in_batches()
-        node._core.studies.protocol = 3  # like a change of the members, this concerns every view
+        node._core.studies.protocol -= 1  # like a change of the members, this concerns every view
         await assert_prepared_in_batches()
 
         with mock.patch.object(monitor, "_with_notes", wraps=monitor._with_notes) as add_notes:

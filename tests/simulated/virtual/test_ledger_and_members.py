@@ -9,7 +9,7 @@ from appliance.backup.ledgers import recorded_studies
 from appliance.protocol.operator_requests import AddMember
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import remove_member, set_approval, start, submit_request
+from tests.simulated.virtual.operators import remove_member, start, submit_request
 from tests.simulated.virtual.test_reverted_ledger import charged_sites, ledgers, private_study, revert
 from tests.simulated.virtual.test_study_sites import idle_cluster, trained, until_finished
 
@@ -70,21 +70,3 @@ async def test_readmitted_site_is_not_charged_for_the_rounds_without_it(tmp_path
         await until_finished(cluster, "a", 400)
         assert not charged_sites(cluster)
         assert trained(cluster, "a")[-1].updates == 4
-
-
-@on_virtual_time
-async def test_lost_ledger_is_found_after_a_late_approval_under_protocol_2(tmp_path):
-    async with idle_cluster(tmp_path, nodes=5, protocol=2, consensus=SLOW_HEARTBEATS) as cluster:
-        await until_finished(cluster, "toy")
-        await remove_member(cluster, "node4")
-        cluster.kill("node4")
-        await start(cluster, "node0", private_study("a", last=2, exchange="sealed"))
-        await until_finished(cluster, "a")
-        await readmit(cluster)
-        await cluster.until(lambda: len(cluster["node4"].studies()) == 2)
-        await set_approval(cluster, "node4", "a", approves=True)
-
-        revert(cluster, "node1")
-        await run_next_study(cluster)
-        assert charged_sites(cluster) == ["node1"]
-        assert reconciled_rounds(cluster, "node1") == 2

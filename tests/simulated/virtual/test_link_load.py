@@ -84,14 +84,13 @@ async def test_network_is_spread_over_the_links(tmp_path, task, compression, vec
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("protocol", "min_vectors", "max_vectors"), [(4, 1, MAX_VECTORS), (3, SITES - 1, SITES)])
 @on_virtual_time
-async def test_sum_of_an_analysis_is_exact_and_spread_from_protocol_4(tmp_path, protocol, min_vectors, max_vectors):
+async def test_sum_of_an_analysis_is_exact_and_spread(tmp_path):
     count = 10_001
     vector_bytes = count * (INTEGER_BYTES + FLOAT_BYTES)
     study = analysis("wide", options={"count": count, "rows": 9 * SITES, "total": 36 * SITES})
 
-    async with running(tmp_path, start=False, rounds=SHORT, protocol=protocol) as cluster:
+    async with running(tmp_path, start=False, rounds=SHORT) as cluster:
         add_tables(cluster)
         cluster.start()
         await cluster.wait_for_round(0)
@@ -100,7 +99,7 @@ async def test_sum_of_an_analysis_is_exact_and_spread_from_protocol_4(tmp_path, 
         cluster.network.sent.clear()
         await start(cluster, cluster.leader, study)
         await wait_until_finished(cluster, "stats")
-        assert min_vectors < max(cluster.network.sent.values()) / vector_bytes < max_vectors
+        assert 1 < max(cluster.network.sent.values()) / vector_bytes < MAX_VECTORS
 
         content = cluster[cluster.leader]._services.models.get(lineage(cluster, "stats")[-1].digest)
         assert decode_tables(Transcript.decode(content).result)["x"].columns == {"wrong": [0]}

@@ -3,11 +3,11 @@
 import numpy as np
 from msgspec.structs import replace
 
-from appliance.protocol.operator_requests import Finalize
 from appliance.protocol.settings import Data, Privacy
 from appliance.protocol.versioning import ALL_ROWS_VERSION
+from tests.simulated.virtual.earlier_release import EarlierRelease
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import start, submit_request
+from tests.simulated.virtual.operators import start
 from tests.simulated.virtual.table_studies import consortium, is_finished, study
 
 PERSONS = 60
@@ -51,29 +51,35 @@ def trees(name):
     return study(name, "trees", last=4, privacy=Privacy("sum", site_metrics="shared", site_calibration="shared"))
 
 
+@pytest.fixture
+def earlier_release():
+    with EarlierRelease(ALL_ROWS_VERSION - 1) as release:
+        yield release
+
+
 def warns_of_bias(summary):
     return any("biased" in note for note in summary.notes if note not in summary.detail_notes + summary.method_notes)
 
 
 @on_virtual_time
-async def test_study_evaluates_all_rows_unless_it_began_before_the_upgrade(tmp_path):
-    async with consortium(tmp_path, founders=3, protocol=ALL_ROWS_VERSION - 1) as (cluster, _):
+async def test_study_evaluates_all_rows_and_warns_only_if_it_began_before_protocol_7(tmp_path, earlier_release):
+    async with consortium(tmp_path, founders=3) as (cluster, _):
         rows, events = await declare_tables(cluster, dict.fromkeys(cluster.configs, in_last_period))
         earlier = trees("earlier")
         await start(cluster, "node0", replace(earlier, rounds=replace(earlier.rounds, interval_s=5.0)))
-        await cluster.run_rounds(2)
-        await submit_request(cluster, "node0", Finalize())
+        await cluster.until(lambda: cluster.lineage[-1].study == "earlier" and cluster.lineage[-1].judged)
+        await earlier_release.upgrade(cluster)
         assert not is_finished(cluster, "earlier")
         await start(cluster, "node0", trees("later"))
         await cluster.until(lambda: is_finished(cluster, "earlier", "later"), within_s=300)
         await cluster.run(2)
 
         limited, complete = cluster["node1"].summary("earlier"), cluster["node1"].summary("later")
-        evaluated = {entry.metrics.samples for entry in cluster["node1"].lineage(study="earlier") if entry.metrics}
+        data = cluster["node1"]._core.studies.by_name["earlier"].progress.data
         assert not cluster.faults()
 
-    assert evaluated == {limited.groups[-1].rows}
-    assert limited.groups[-1].rows < rows
+    assert data.validation_changes
+    assert limited.groups[-1].rows == rows
     assert warns_of_bias(limited)
 
     (pooled,) = complete.groups

@@ -1,11 +1,14 @@
 """A dataset's privacy budget binds the epsilons that a study's code reports."""
 
+import contextlib
+
 import pytest
 from msgspec.structs import replace
 
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Privacy
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.earlier_release import EarlierRelease
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.restores import restore
 from tests.simulated.virtual.test_faulty_sums import all_up, rounds, wait_for_end
@@ -142,10 +145,12 @@ async def test_site_that_lost_its_reports_needs_the_studys_highest_epsilon(
 ):
     monkeypatch.setattr(StudyState, "has_program_epsilon", True)
     settings = {"privacy": PRIVACY["sum"], "rounds": replace(rounds(4), quorum=4), "training_s": lambda *_: 3.0}
-    if event == "upgrade":
-        settings["protocol"] = 6
 
-    async with running(tmp_path, nodes=4, **settings) as cluster:
+    release = EarlierRelease(protocol=6)
+    async with contextlib.AsyncExitStack() as stack:
+        if event == "upgrade":
+            stack.enter_context(release)
+        cluster = await stack.enter_async_context(running(tmp_path, nodes=4, **settings))
         await all_up(cluster)
         for site in cluster.up:
             report_epsilons(cluster, lambda _, site=site: 0.1 if site == SITE else 0.5, site)

@@ -41,7 +41,7 @@ def assert_waits_for(cluster, site, kind, command):
 
 
 def ignore_demoted_members(cluster, name, monkeypatch):
-    """Make a node lead as release 0.3 does, and sign any sum that it proposes."""
+    """Make a node lead as if demoted members were no sites, and sign any sum that it proposes."""
     core = cluster[name]._core
     membership = core.aggregator.membership
     membership.set_members = lambda voters, byzantine, _: RoundMembers.set_members(membership, voters, byzantine)
@@ -55,10 +55,10 @@ def ignore_demoted_members(cluster, name, monkeypatch):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("protocol", "returns"), [(2, True), (2, False), (3, True), (3, False)])
+@pytest.mark.parametrize("returns", [True, False])
 @on_virtual_time
-async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, protocol, returns):
-    async with running(tmp_path, protocol=protocol, compact_after=4, **SUM) as cluster:
+async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, returns):
+    async with running(tmp_path, compact_after=4, **SUM) as cluster:
         site, backup = await lose_follower(cluster, 1)
         await submit_request(cluster, cluster.leader, RollBack(1))
         count = len(cluster.lineage)
@@ -68,24 +68,23 @@ async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, pro
         cluster.start()
         await cluster.run(12)
         assert len(cluster.lineage) == count
-        assert_waits_for(cluster, site, "cohort-missing", f"member remove {site}" if protocol == 2 else "study stop")
-        if not returns:
+        assert_waits_for(cluster, site, "cohort-missing", "study stop")
+        if not returns:  # a departure does not override the rule
             await remove_member(cluster, site)
-        if not returns and protocol == 3:  # a departure does not override the rule
             cluster.kill(site)
             await cluster.run(30)
             assert len(cluster.lineage) == count
             assert_waits_for(cluster, site, "cohort-missing", "study stop")
             return
         await cluster.until(lambda: len(cluster.lineage) > count)
-        assert (cluster.lineage[count].updates, cluster.lineage[count].absent) == (3 + returns, {})
+        assert (cluster.lineage[count].updates, cluster.lineage[count].absent) == (4, {})
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("check", ["cohort", "entry"])
 @on_virtual_time
 async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monkeypatch, check):
-    async with running(tmp_path, protocol=2, **SUM) as cluster:
+    async with running(tmp_path, **SUM) as cluster:
         site, backup = await lose_follower(cluster, 1)
         await submit_request(cluster, cluster.leader, RollBack(1))
         count = len(cluster.lineage)
@@ -99,10 +98,9 @@ async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monk
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("protocol", [2, 3])
 @on_virtual_time
-async def test_analysis_waits_for_demoted_site(tmp_path, protocol):
-    async with analyses.with_tables(tmp_path, protocol=protocol) as cluster:
+async def test_analysis_waits_for_demoted_site(tmp_path):
+    async with analyses.with_tables(tmp_path) as cluster:
         await analyses.wait_until_finished(cluster, "toy")
         site, backup = await lose_follower(cluster)
         await start(cluster, cluster.leader, analyses.analysis())
@@ -130,16 +128,15 @@ async def test_analysis_that_began_after_the_backup_continues(tmp_path, restores
 
 @pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
-@pytest.mark.parametrize("protocol", [2, 3])
 @on_virtual_time
-async def test_new_round_lists_demoted_site_as_absent_from_protocol_3(tmp_path, protocol, exchange):
+async def test_new_round_lists_demoted_site_as_absent(tmp_path, exchange):
     rounds = Rounds(interval_s=2.0, deadline_s=20.0)
-    async with running(tmp_path, nodes=4, privacy=Privacy(exchange), protocol=protocol, rounds=rounds) as cluster:
+    async with running(tmp_path, nodes=4, privacy=Privacy(exchange), rounds=rounds) as cluster:
         site, backup = await lose_follower(cluster)
         await demote(cluster, site, backup)
         await cluster.run_rounds(1)
         model = cluster.lineage[-1]
-        assert (model.updates, model.members, [*model.absent]) == ((3, 4, [site]) if protocol == 3 else (3, 3, []))
+        assert (model.updates, model.members, [*model.absent]) == (3, 4, [site])
         await cluster.until(lambda: cluster.lineage[-1].updates == 4)
 
 

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from appliance.aggregation.counts import Counts
 from appliance.cli.shared.summary_output import print_summary
-from appliance.common.errors import OperatorError
 from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.summary_tables import summary_tables
 from bench.intervals import count, delong, draw
@@ -141,23 +140,6 @@ async def test_rounds_that_a_rollback_discarded_did_not_train_the_model(tmp_path
     assert {part.training for part in summary.sites} == {"trained in 4 of 4 rounds"}
     [limit] = set(summary.notes) - {*summary.detail_notes, *summary.method_notes}
     assert "rollback" in limit
-
-
-@pytest.mark.release
-@on_virtual_time
-async def test_protocol_3_records_no_scores_and_rejects_the_key(tmp_path):
-    async with running(tmp_path, nodes=4, protocol=3, rounds=ONE_ROUND) as cluster:
-        await wait_until_finished(cluster, "toy")
-        claim_rows(cluster)
-        with pytest.raises(OperatorError, match="site_calibration"):
-            await start(cluster, "node0", binary_study("new", site_calibration="shared"))
-        await start(cluster, "node0", binary_study("old"))
-        await wait_until_finished(cluster, "old")
-        assert all(model.judged is None or model.judged.scores is UNSET for model in lineage(cluster, "old"))
-        (group,) = cluster["node1"].summary("old").groups
-        assert not cluster.faults()
-
-    assert (group.estimates["auroc"].method, group.calibration) == ("Hanley-McNeil", [])
 
 
 @pytest.mark.release

@@ -163,24 +163,6 @@ async def test_committed_sum_is_unmasked_after_set_of_live_nodes_changes(tmp_pat
 
 @pytest.mark.release
 @on_virtual_time
-async def test_protocol_1_rolls_back_rather_than_reuse_base_model_with_different_cohort(tmp_path: Path) -> None:
-    """The sums' difference would reveal one site's statistics. The study waits for the deadline, and continues."""
-    async with running(tmp_path, protocol=1, privacy=SUM, rounds=Rounds(interval_s=0.0, deadline_s=10.0)) as cluster:
-        await cluster.wait_for_round(4)
-        leader = await cluster.wait_for_leader()
-        missing = next(name for name in cluster.configs if name != leader)
-        cluster.kill(missing)
-        await cluster.run_rounds(2)
-        await submit_request(cluster, leader, RollBack(3))
-        rolled_back = len(cluster.lineage) - 1
-        await cluster.wait_for_round(rolled_back + 3)
-        rollback, skipped, following = cluster.lineage[rolled_back : rolled_back + 3]
-        assert (rollback.rolled_back_to, skipped.updates, following.updates) == (3, 0, 4)
-        assert skipped.because == f"on version {rollback.version}, nobody can train again without {missing}"
-
-
-@pytest.mark.release
-@on_virtual_time
 async def test_study_finishes_after_final_rollback_despite_missing_site(tmp_path: Path) -> None:
     """Only the same cohort may evaluate this model again, so the evaluation is skipped."""
     rounds = Rounds(last=4, quorum=5, interval_s=0.0, deadline_s=10.0)  # so the last round waits for the rollback
@@ -342,3 +324,26 @@ async def test_automatic_rollback_is_committed_with_secure_aggregation(tmp_path,
         await cluster.wait_for_round(6, within_s=30)
         assert [each.because for each in cluster.lineage if each.rolled_back_to is not None] == ["worse"]
         assert len(cluster.invariants.leaders) == 1
+
+
+@on_virtual_time
+async def test_node_without_shares_unmasks_sum_before_signing_model(tmp_path):
+    """It was down when the shares were distributed, and is needed for the quorum when the model is proposed."""
+    privacy, rounds = Privacy("sum"), Rounds(interval_s=0.0, deadline_s=600.0, grace_s=0.0)
+    async with running(tmp_path, nodes=4, privacy=privacy, rounds=rounds) as cluster:
+        await cluster.wait_for_round(2)
+        leader = await cluster.wait_for_leader()
+        late, holder, _ = sorted(cluster.configs.keys() - {leader})
+        cluster.kill(late)
+        await cluster.run_rounds(1)
+        handler = cluster[leader]._dispatcher.handlers.secagg.aggregator
+        vars(handler)["advance"] = lambda: None
+        await cluster.until(lambda: (masked := cluster[leader]._core.studies.masked_sum) and late not in masked.holders)
+        await cluster.run(1)
+        masked = cluster[leader]._core.studies.masked_sum
+        cluster.start()
+        await cluster.run(3)
+        cluster.kill(holder)
+        del vars(handler)["advance"]
+        await cluster.wait_for_round(masked.round, within_s=14)
+        assert cluster.lineage[masked.round].roster == masked.roster

@@ -6,7 +6,6 @@ import shutil
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.timing import CongestionGrace
@@ -57,10 +56,9 @@ async def test_sharded_round_takes_about_the_all_reduce_bound(tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("privacy", "protocol"), [(SEALED, 2), (SEALED, 1), (SUM, 1)])
 @on_virtual_time
-async def test_rounds_through_the_leader_include_all_sites(tmp_path, privacy, protocol):
-    async with slow_cluster(tmp_path, privacy, nodes=3, protocol=protocol) as cluster:
+async def test_rounds_through_the_leader_include_all_sites(tmp_path):
+    async with slow_cluster(tmp_path, SEALED, nodes=3) as cluster:
         await cluster.wait_for_round(0)
         limit(cluster)
         await cluster.wait_for_round(3, within_s=900)
@@ -436,15 +434,6 @@ async def test_eight_bits_need_a_quarter_of_the_bytes_and_survive_the_leaders_de
         cluster.kill(cluster.leader)
         await cluster.run_rounds(1, within_s=300)
         assert (cluster.lineage[-1].updates, cluster.lineage[-1].rolled_back_to) == (4, None)
-
-
-@on_virtual_time
-async def test_compressed_sum_is_refused_until_the_cluster_has_protocol_3(tmp_path):
-    async with slow_cluster(tmp_path, nodes=3, protocol=2) as cluster:
-        await cluster.wait_for_round(1)
-        study = replace(toy_study("narrow", exchange="sum"), delivery=Delivery(compression="int8"))
-        with pytest.raises(OperatorError, match=r"delivery\.compression"):
-            await start(cluster, cluster.leader, study)
 
 
 @pytest.mark.release

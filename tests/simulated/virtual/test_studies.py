@@ -42,32 +42,6 @@ async def wait_until_finished(cluster: Cluster, *studies: StudyName) -> None:
     await cluster.until(are_finished)
 
 
-@pytest.mark.release
-@on_virtual_time
-async def test_studies_run_sequentially_before_protocol_4(tmp_path: Path) -> None:
-    """Each ends by evaluating its last model, and the next one starts training within 5 s."""
-    async with running(tmp_path, rounds=SHORT, protocol=3) as cluster:
-        await cluster.wait_for_round(0)
-        for number, name in enumerate(("second", "third")):
-            await start(cluster, f"node{number}", toy_study(name))
-        trained: dict[StudyName, float] = {}
-        committed: dict[StudyName, float] = {}
-        while not all(seen.get("third") == "finished" for seen in states(cluster)):
-            await cluster.run(0.1)
-            committed |= {cluster.lineage[-1].study: cluster.loop.time()}
-            announcement = cluster[await cluster.wait_for_leader()]._core.participant.round_announcement
-            if announcement is not None and announcement.kind == "train":
-                trained.setdefault(announcement.study, cluster.loop.time())
-        assert [model.study for model in cluster.lineage] == ["toy"] * 4 + ["second"] * 5 + ["third"] * 5
-        for before, after in (("toy", "second"), ("second", "third")):
-            assert trained[after] - committed[before] < 5
-        for name in ("toy", "second", "third"):
-            assert [model.is_tally for model in lineage(cluster, name)].count(True) == 1
-            last = cluster["node0"].lineage(1, name)[0]
-            assert last.metrics is not None, "its last model was not evaluated"
-        assert not cluster.faults()
-
-
 @on_virtual_time
 async def test_concurrent_starts_with_same_name_create_one_study(tmp_path: Path) -> None:
     """The other site gets an error."""

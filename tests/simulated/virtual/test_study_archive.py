@@ -31,7 +31,7 @@ def _trim_at_once(monkeypatch):
 
 @contextlib.asynccontextmanager
 async def consortium(folder, rounds=THREE_ROUNDS, **settings):
-    async with running(folder, nodes=4, protocol=3, start=False, rounds=rounds, **settings) as cluster:
+    async with running(folder, nodes=4, start=False, rounds=rounds, **settings) as cluster:
         Consortium(cluster).found()
         add_tables(cluster)
         cluster.configure(cluster.configs, models=Models(keep=2, hourly=0, daily=0))

@@ -10,6 +10,7 @@ from appliance.protocol.operator_requests import RemoveMember, RollBack, SetStud
 from appliance.protocol.settings import Privacy, Rounds, Training
 from appliance.sdk.views.problems import ProblemView
 from tests.simulated.virtual.cluster import TOY, Cluster, running
+from tests.simulated.virtual.earlier_release import running_earlier
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import set_approval, start, submit_request, toy_study
 
@@ -62,7 +63,10 @@ async def test_passed_over_study_is_reported_and_queued_study_is_not(tmp_path: P
 @pytest.mark.release
 @on_virtual_time
 async def test_missing_cohort_member_is_named_and_leader_is_not_replaced(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, privacy=SHARED, rounds=ROUNDS) as cluster:
+    """The study begins before protocol 3, so that a removal releases the site."""
+    async with running_earlier(tmp_path, 2, nodes=4, privacy=SHARED, rounds=ROUNDS) as (cluster, release):
+        await cluster.wait_for_round(0)
+        await release.upgrade(cluster)
         await cluster.wait_for_round(3)
         leader = await cluster.wait_for_leader()
         [view] = cluster[leader].status().studies
@@ -84,7 +88,7 @@ async def test_missing_cohort_member_is_named_and_leader_is_not_replaced(tmp_pat
 
 @on_virtual_time
 async def test_released_cohort_below_quorum_is_reported(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, privacy=SHARED, rounds=ROUNDS, start=False) as cluster:
+    async with running(tmp_path, nodes=4, privacy=SHARED, rounds=ROUNDS, start=False) as cluster:
         cluster.start("node0", "node1", "node2")
         await cluster.wait_for_round(3, "node0", "node1", "node2")
         await set_approval(cluster, "node2", "toy", approves=False)
@@ -94,20 +98,10 @@ async def test_released_cohort_below_quorum_is_reported(tmp_path: Path) -> None:
         await reported_by_all(cluster, "cohort-too-small")
 
 
-@on_virtual_time
-async def test_repeated_model_is_reported_in_protocol_1(tmp_path: Path) -> None:
-    training = Training(learning_rate=1e-30)
-    async with running(
-        tmp_path, nodes=3, protocol=1, privacy=Privacy("sum"), rounds=ROUNDS, training=training
-    ) as cluster:
-        found = await reported_by_all(cluster, "model-repeated")
-        assert {each.command for each in found} == {"p2pfl-node member finalize"}
-
-
 @pytest.mark.release
 @on_virtual_time
 async def test_vote_of_sites_without_an_auroc_names_the_loss(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=3, protocol=2, rounds=replace(ROUNDS, last=1)) as cluster:
+    async with running(tmp_path, nodes=3, rounds=replace(ROUNDS, last=1)) as cluster:
         await cluster.wait_for_round(0)
         study = toy_study("rare", exchange="sum", task=replace(TOY, options={"classes": 2, "validation": 19}))
         rounds, training = replace(ROUNDS, watch="auroc", patience=1), Training(learning_rate=0.5)

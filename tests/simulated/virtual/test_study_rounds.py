@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.aggregation.serialization import read_metadata, with_metadata
-from appliance.protocol.operator_requests import Finalize, RollBack, SetStudyState
+from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.settings import Aggregation, Rounds
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import TOY, running
@@ -87,40 +87,12 @@ async def test_rollback_and_invalid_sum_use_up_no_round_number(tmp_path):
         assert [(order.study_round, order.schedule_round) for order in trained] == [(n, n) for n in (1, 2, 3, 4)]
 
 
-@pytest.mark.release
-@on_virtual_time
-async def test_study_that_trains_during_upgrade_keeps_its_schedule(tmp_path):
-    async with running(tmp_path, nodes=3, protocol=1, compact_after=6, rounds=ONE_ROUND) as cluster:
-        await wait_until_finished(cluster, "toy")
-        orders = record_orders(cluster, "node0")
-        await start(cluster, "node0", toy_study("running", 8))
-        await start(cluster, "node0", toy_study("queued", 1))
-        await cluster.until(lambda: len(lineage(cluster, "running")) == 3)
-        await submit_request(cluster, "node0", Finalize())
-        await cluster.run_rounds(3)
-        await cluster.stop("node1")
-        cluster.start("node1")
-        await cluster.until(lambda: "node1" in cluster.up)
-        restarted = record_orders(cluster, "node1")
-        await wait_until_finished(cluster, "running", "queued")
-
-        def numbers(orders, study):
-            return {(o.study_round, o.schedule_round) for o in orders if (o.kind, o.study.name) == ("train", study)}
-
-        expected = {(model.version, model.round) for model in lineage(cluster, "running")[1:-1]}
-        assert min(expected) == (1, 4)
-        assert numbers(orders, "running") == expected >= numbers(restarted, "running") != set()
-        assert numbers(orders, "queued") == {(1, 1)}
-        assert study_rounds(cluster, "running") == [None, *range(1, 9)]
-
-
 @both_exchanges
-@pytest.mark.parametrize("protocol", [1, 2])
 @on_virtual_time
-async def test_study_with_too_few_rows_ends_and_says_so(tmp_path, exchange, protocol):
+async def test_study_with_too_few_rows_ends_and_says_so(tmp_path, exchange):
     """The statistics round has no result either, so its model has the weights of the initial one."""
     task = replace(TABULAR_TOY, options={"validation": 2})
-    async with running(tmp_path, nodes=2, protocol=protocol, rounds=ONE_ROUND) as cluster:
+    async with running(tmp_path, nodes=2, rounds=ONE_ROUND) as cluster:
         await wait_until_finished(cluster, "toy")
         await start(cluster, "node0", toy_study("few", 1, task=task, exchange=exchange))
         await wait_until_finished(cluster, "few")
@@ -130,23 +102,23 @@ async def test_study_with_too_few_rows_ends_and_says_so(tmp_path, exchange, prot
         assert "too few" not in evaluated.text
 
 
-@pytest.mark.ci_cases("sealed-mean-1")
+@pytest.mark.ci_cases("sealed-mean")
 @pytest.mark.parametrize(
-    ("exchange", "strategy", "protocol"),
-    [("sealed", "mean", 2), ("sealed", "fedadam", 2), ("sum", "mean", 2), ("sum", "fedadam", 2), ("sealed", "mean", 1)],
+    ("exchange", "strategy"),
+    [("sealed", "mean"), ("sealed", "fedadam"), ("sum", "mean"), ("sum", "fedadam")],
 )
 @on_virtual_time
-async def test_models_inherit_metadata_from_protocol_2(tmp_path, exchange, strategy, protocol):
+async def test_models_inherit_metadata(tmp_path, exchange, strategy):
     def add_metadata(order, result):
         if order.kind != "first":
             return result
         return replace(result, weights=b"".join(with_metadata(result.weights, {"note": 60_000 * "x"})))
 
     study = replace(toy_study("s", 2, task=TABULAR_TOY, exchange=exchange), aggregation=Aggregation(strategy))
-    async with running(tmp_path, nodes=2, protocol=protocol, rounds=ONE_ROUND) as cluster:
+    async with running(tmp_path, nodes=2, rounds=ONE_ROUND) as cluster:
         await wait_until_finished(cluster, "toy")
         cluster["node0"]._services.trainer.change_result = add_metadata
         await start(cluster, "node0", study)
         await wait_until_finished(cluster, "s")
         models = [cluster["node0"]._services.models.require(each.digest, "") for each in lineage(cluster, "s")]
-        assert {len(read_metadata(model).get("note", "")) for model in models[1:]} == {60_000 if protocol == 2 else 0}
+        assert {len(read_metadata(model).get("note", "")) for model in models[1:]} == {60_000}

@@ -3,11 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError
 from appliance.node.membership.cluster_init import default_privacy
 from appliance.protocol.messages import SitePrograms
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.settings import Rounds
 from appliance.protocol.study import TRIAL_GRACE_S
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
@@ -70,38 +69,6 @@ async def test_trial_completes_its_committed_sum_before_it_gives_way(tmp_path):
         await wait_until_finished(cluster, "real")
         assert lineage(cluster, "toy")[-1].roster == masked_sum.roster
         assert view(cluster, "toy").is_preempted
-
-
-@pytest.mark.release
-@on_virtual_time
-async def test_endless_study_without_the_key_blocks_the_queue_before_protocol_4(tmp_path):
-    async with running(tmp_path, nodes=3, protocol=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:
-        await cluster.wait_for_round(1)
-        study = toy_study("real", 8)
-        await start(cluster, "node0", replace(study, rounds=replace(study.rounds, interval_s=10.0)))
-        await cluster.run_rounds(2)
-        for name, node in cluster.up.items():
-            [problem], queued = node.status().problems, view(cluster, "real", name)
-            assert (problem.kind, problem.study, queued.behind) == ("queue-blocked", "real", ["toy"])
-            assert problem.command == queued.command == "p2pfl-node study pause toy"
-            assert "healthy" not in node.status().verdict
-            assert (queued.left_s, view(cluster, "toy", name).left_s) == (None, None)
-
-        await submit_request(cluster, "node0", SetStudyState("toy", "pause"))
-        await cluster.until(lambda: view(cluster, "real").trained_rounds == 4)
-        assert cluster["node0"].status().problems == []
-        training, estimated_at = view(cluster, "real"), cluster.loop.time()
-        assert "round 5 of 8" in training.text
-        await cluster.until(lambda: view(cluster, "real").state == "finished", within_s=300)
-        assert training.left_s == pytest.approx(cluster.loop.time() - estimated_at, rel=0.1)
-
-
-@on_virtual_time
-async def test_trial_is_rejected_under_protocol_1(tmp_path):
-    async with running(tmp_path, nodes=3, protocol=1, privacy=Privacy(trusted_sites=True)) as cluster:
-        await cluster.wait_for_round(1)
-        with pytest.raises(OperatorError, match="trial"):
-            await start(cluster, "node0", replace(toy_study("other"), trial=True))
 
 
 @pytest.mark.release

@@ -69,7 +69,7 @@ def install_certificate(cluster: Cluster, name: NodeName, authority: Authority, 
 @on_virtual_time
 async def test_one_member_cannot_take_the_cluster_over(tmp_path: Path) -> None:
     """node0 tries what the holder of a shared CA can do: add a node of its own, and remove founders with its help."""
-    async with running(tmp_path, nodes=5, protocol=2, start=False) as cluster:
+    async with running(tmp_path, nodes=5, start=False) as cluster:
         consortium = await found(cluster)
         before, address = membership(cluster), cluster.configs["node4"].me
         consortium.join("node4", consortium.export("node0"))
@@ -104,7 +104,7 @@ async def test_one_member_cannot_take_the_cluster_over(tmp_path: Path) -> None:
 @pytest.mark.parametrize("compact_after", [8, 4096])
 @on_virtual_time
 async def test_majority_admits_a_node_after_keys_and_addresses_have_changed(tmp_path: Path, compact_after: int) -> None:
-    async with running(tmp_path, nodes=5, protocol=2, start=False, compact_after=compact_after) as cluster:
+    async with running(tmp_path, nodes=5, start=False, compact_after=compact_after) as cluster:
         consortium = await found(cluster)
         founding = consortium.export("node0")
         for name in FOUNDERS:
@@ -132,7 +132,7 @@ async def test_majority_admits_a_node_after_keys_and_addresses_have_changed(tmp_
 
 @on_virtual_time
 async def test_member_revokes_its_own_certificate_and_a_majority_replaces_its_anchor(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, start=False) as cluster:
+    async with running(tmp_path, nodes=4, start=False) as cluster:
         consortium = await found(cluster)
         authority, others = consortium.authorities["node3"], FOUNDERS[:3]
         serial = cluster["node3"]._services.credentials.identity.serial
@@ -162,7 +162,7 @@ async def test_member_revokes_its_own_certificate_and_a_majority_replaces_its_an
 @pytest.mark.release
 @on_virtual_time
 async def test_cluster_migrates_while_it_trains_and_the_shared_ca_loses_its_power(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2) as cluster:
+    async with running(tmp_path, nodes=4) as cluster:
         await cluster.wait_for_round(1)
         consortium, shared = Consortium(cluster), membership(cluster)
         stolen = {name: cluster[name]._services.signer for name in FOUNDERS}
@@ -213,7 +213,7 @@ async def test_cluster_migrates_while_it_trains_and_the_shared_ca_loses_its_powe
 @pytest.mark.parametrize("has_anchors", [True, False])
 @on_virtual_time
 async def test_restored_node_signs_nothing_until_it_is_a_learner(tmp_path: Path, has_anchors: bool) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, start=False) as cluster:
+    async with running(tmp_path, nodes=4, start=False) as cluster:
         if has_anchors:
             Consortium(cluster).found()
         cluster.start()
@@ -242,7 +242,7 @@ async def test_restored_node_signs_nothing_until_it_is_a_learner(tmp_path: Path,
 @pytest.mark.release
 @on_virtual_time
 async def test_survivors_keep_their_anchors_through_a_recovery(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=4, protocol=2, start=False) as cluster:
+    async with running(tmp_path, nodes=4, start=False) as cluster:
         consortium = await found(cluster)
         await rotate_consensus_key(cluster, "node2")
         consortium.join("node0", consortium.export("node2"))
@@ -275,7 +275,7 @@ async def test_survivors_keep_their_anchors_through_a_recovery(tmp_path: Path) -
 @pytest.mark.release
 @on_virtual_time
 async def test_member_of_a_shared_ca_changes_its_address(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=3, protocol=2) as cluster:
+    async with running(tmp_path, nodes=3) as cluster:
         await cluster.wait_for_round(1)
         await submit_request(cluster, "node1", UpdateMember(MemberRecord("moved.example 443 7001")))
         await cluster.until(
@@ -289,7 +289,7 @@ async def test_member_of_a_shared_ca_changes_its_address(tmp_path: Path) -> None
 @pytest.mark.release
 @on_virtual_time
 async def test_one_of_two_nodes_rejoins_after_a_restore_but_two_restored_ones_elect_nobody(tmp_path: Path) -> None:
-    async with running(tmp_path, nodes=2, protocol=2) as cluster:
+    async with running(tmp_path, nodes=2) as cluster:
         await cluster.wait_for_round(1)
         backups = {name: cluster.copy(name) for name in cluster.configs}
         cluster.allow_file_loss()

@@ -105,7 +105,7 @@ async def test_evaluation_uses_unseen_rows_and_says_which(tmp_path):
 
         archive = find_archivable(cluster["node0"]._core.studies, Studies(), index=1, by=None)
         [archived] = [record.saved.to_state() for record in archive if record.saved.study.name == "exam"]
-        data = with_data(exam, archived, protocol=1).data
+        data = with_data(exam, archived).data
         assert data.trained_sites == data.selecting_sites == TRAINERS
 
 
@@ -168,13 +168,12 @@ async def test_evaluation_of_a_regression_has_no_note_on_a_vote(tmp_path):
         assert not notes_on_others(exam)
 
 
-@pytest.mark.parametrize("protocol", [4, 5])
 @on_virtual_time
-async def test_new_year_with_few_events_has_metrics_unless_the_cohort_is_narrowed(tmp_path, protocol):
+async def test_new_year_with_few_events_has_metrics_unless_the_cohort_is_narrowed(tmp_path):
     settings = plan(tmp_path, "sum", 1, {}, {}, {})
     options = settings["task"].options | {"where": {"debt": {"from": 0}}}
     settings |= {"task": replace(settings["task"], options=options), "privacy": SHARED}
-    async with running(tmp_path, start=False, protocol=protocol, **settings) as cluster:
+    async with running(tmp_path, start=False, **settings) as cluster:
         for seed, (site, rows) in enumerate(zip(TRAINERS, (ROWS, ROWS, 14), strict=True), start=10):
             year = write_table(tmp_path / f"{seed}.csv", seed, rows=rows)
             cluster.configure([site], data=cluster.configs[site].data | {"year": year})
@@ -186,7 +185,7 @@ async def test_new_year_with_few_events_has_metrics_unless_the_cohort_is_narrowe
         same = await evaluate(cluster, "same", first, SHARED, data="year")
         assert evaluated_rows(same)["node2"] == 14
         assert "rows differ" in str(same.notes)
-        assert ("rows differ" in str(same.shared_notes)) == (protocol == 5)
+        assert "rows differ" in str(same.shared_notes)
 
         narrower = options | {"where": {"debt": {"from": 0.1}}}
         narrowed = await evaluate(cluster, "narrowed", first, SHARED, data="year", options=narrower)

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import TaskSettings
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.trainer.loading import task_code
 from tests.simulated.virtual.cluster import EVERY_OTHER_MINUTE, Cluster
 from tests.simulated.virtual.consortium import Consortium
@@ -77,7 +76,6 @@ class Plan:
     founders: int
     spare: int
     has_anchors: bool
-    protocol: int
     deadline_s: float
     has_short_outages: bool
     actions: tuple[str, ...]
@@ -109,19 +107,17 @@ def draw_plan(seed: int) -> Plan:
             lasting_failure = random.choice([*LASTING_FAILURES, "leave", "leave", "send garbage"])
     random.shuffle(actions)
 
-    is_upgraded = "finalize" in actions or random.random() < 0.1
     plan = Plan(
         seed=seed,
         founders=random.choice((3, 4, 4, 4, 5)),
         spare=actions.count("admit") if has_anchors else 0,
         has_anchors=has_anchors,
-        protocol=random.choice((3, 4, 4)) if is_upgraded else PROTOCOL_VERSION,
         deadline_s=deadline_s,
         has_short_outages=has_short_outages,
         actions=("start", "start", *actions),
         lasting_failure=lasting_failure,
     )
-    return plan if is_long or is_upgraded else _add_slow_sites(plan)
+    return plan if is_long else _add_slow_sites(plan)
 
 
 def _add_slow_sites(plan: Plan) -> Plan:
@@ -168,7 +164,7 @@ async def _found(plan: Plan, history: History) -> None:
     cluster.spare = set(names[plan.founders :])
     if plan.has_anchors:
         history.anchors = Consortium(cluster)
-        history.anchors.found(founders, protocol=plan.protocol)
+        history.anchors.found(founders)
     prepare_sites(cluster, asking=random.sample(names, random.choice((0, 1, len(names)))))
 
     cluster.observer.checks_resumption = True
@@ -261,7 +257,6 @@ def run_history(seed: int) -> HistoryResult:
     settings = {
         "nodes": plan.founders + plan.spare,
         "seed": seed,
-        "protocol": plan.protocol,
         "compact_after": random.choice((6, 4096, 4096)),
         "consensus": replace(CONSENSUS, period_s=30.0) if rotates else CONSENSUS,
     }

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.consent.approvals import Approvals, VariantApproval
-from appliance.protocol.operator_requests import Finalize, RollBack, SetApproval, SetStudyState
-from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.protocol.operator_requests import RollBack, SetApproval, SetStudyState
 from tests.simulated.virtual import operators
 from tests.simulated.virtual.operators import set_approval, submit_request
 from tests.simulated.virtual.random_history.history import History, NoTargetError
@@ -121,13 +120,6 @@ async def _export(history: History) -> None:
         history.exported[name].add(site)
 
 
-async def _finalize(history: History) -> None:
-    site = history.site()
-    if history.cluster[site]._core.studies.protocol == PROTOCOL_VERSION:
-        raise NoTargetError
-    await submit_request(history.cluster, site, Finalize())
-
-
 async def request_admission(history: History, name: str) -> None:
     for site in history.running:
         if name not in history.members:
@@ -197,6 +189,5 @@ STUDY_ACTIONS = {
     "remove from the archive": _remove_archived,
     "roll back": _roll_back,
     "export a table": _export,
-    "finalize": _finalize,
 }
 MEMBER_ACTIONS = {"admit": _admit, "remove a member": _remove_member, "back up": _back_up, "restore": _restore}

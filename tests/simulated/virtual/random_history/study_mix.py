@@ -83,8 +83,6 @@ def _vary_network(history: History, study: Study) -> Study:
     delivery = Delivery(compression=random.choice(("float32", "float16", "int8")))
     if study.privacy.exchange == "sealed":
         delivery = replace(delivery, mode=random.choice(("direct", "broadcast")), window_s=random.choice((0.0, 0.3)))
-    elif table_studies.leading_core(history.cluster).studies.protocol < 4:
-        delivery = Delivery()
     study = replace(study, delivery=delivery, training=Training(learning_rate=random.choice((1e-3, 1e-3, 0.3))))
     if study.privacy.epsilon is None and random.random() < 0.3:
         study = replace(study, aggregation=Aggregation(most_drop=random.choice((0.0, 1.0))))
