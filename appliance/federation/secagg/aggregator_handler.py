@@ -2,10 +2,10 @@
 
 import functools
 
-from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
+from appliance.aggregation.wide_ring import WORD_BYTES, to_words
 from appliance.cluster.crypto.envelope.seal import seal_under_key
 from appliance.common.errors import ApplianceError, RemoteError
-from appliance.common.ids import Digest, NodeName, Round
+from appliance.common.ids import NodeName, Round
 from appliance.federation.rounds import actions
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
 from appliance.federation.runtime.handler import Context, Handler
@@ -43,7 +43,7 @@ class SecAggAggregatorHandler(Handler):
         self._shards = shards
 
         self._cohort_id = b""
-        self._shape = VectorShape(size=0, header=WideRing([]))
+        self._shape: VectorShape | None = None
         self._masked_ranges: dict[NodeName, bytes] = {}
         self._ranges: Ranges | None = None
 
@@ -73,7 +73,7 @@ class SecAggAggregatorHandler(Handler):
     def on_masked_ranges(self, peer: NodeName, message: MaskedRanges) -> None:
         """Accept a member's input to range agreement, and reply once all have arrived. Raises RemoteError."""
         cohort = self._current_cohort(peer, message.roster)
-        if cohort is None:
+        if cohort is None or self._shape is None:
             return
 
         if self._ranges is not None:
@@ -116,11 +116,9 @@ class SecAggAggregatorHandler(Handler):
     def sum_updates(self, action: actions.Aggregate) -> None:
         """Report the masked sum that this node has gathered."""
         self._cohort_id = b""
-        self._on_summed(action, self._shards.masked_sum, self._shards.sum_bytes)
-
-    def _on_summed(self, action: actions.Aggregate, digest: Digest, sum_bytes: int = 0) -> None:
+        digest = self._shards.masked_sum
         self._dispatch(self._core.on_model_stored(digest, self._clock()))
-        result = AggregationResult(digest=digest, sum_bytes=sum_bytes)
+        result = AggregationResult(digest=digest, sum_bytes=self._shards.sum_bytes)
         self._dispatch(self._core.aggregator.on_aggregated(action.term, action.round, result, self._clock()))
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:

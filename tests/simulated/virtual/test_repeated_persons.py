@@ -1,6 +1,7 @@
 """A declared identifier biases no metric, except visibly in a study that began before protocol 7."""
 
 import numpy as np
+import pytest
 from msgspec.structs import replace
 
 from appliance.protocol.settings import Data, Privacy
