@@ -10,7 +10,6 @@ from appliance.sdk.views.datasets import SiteDatasets
 _REASONS = {
     "known": "not published",
     "unreachable": "unreachable",
-    "unsupported": "the cluster's upgrade is not finished",
     "invalid": "invalid answer",
 }
 

@@ -39,7 +39,7 @@ class TextEncoding(NamedTuple):
         if declared:
             return cls(codecs.lookup(declared).name)
         if detected is None:
-            raise DataError(f"{path} is not text in a known encoding", remedy=ENCODING_REMEDY)
+            raise DataError(f"{path} is binary, or text in an unknown encoding", remedy=ENCODING_REMEDY)
         if detected == "ascii":
             return cls("utf-8")
         return cls(detected, is_guessed=True)

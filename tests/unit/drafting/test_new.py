@@ -11,16 +11,11 @@ import pyarrow.csv
 import pyarrow.parquet
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from appliance.cli.main import main
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings
-from appliance.protocol.versioning import required_features
-from appliance.sdk.client import NodeApi
 from appliance.study_setup.study_file import load_study
-from appliance.task_types.registry import task_type
-from tests.unit.node.api.fake import STATUS
 
 ROWS = 200
 CONFIG = ("--config", "c/node0/node.toml")
@@ -59,11 +54,9 @@ def new(*options, data="t.csv"):
     return load_study(Path("s.toml")).task.options, " ".join(result.output.split())
 
 
-def make_cluster(nodes=3, protocol=2):
+def make_cluster(nodes=3):
     data, task = Data("table", Path("t.csv")), TaskSettings("tabular")
-    create_cluster(
-        Path("c"), ClusterPlan(nodes=nodes, protocol=protocol, data_per_node=(data,) * nodes, data=data, task=task)
-    )
+    create_cluster(Path("c"), ClusterPlan(nodes=nodes, data_per_node=(data,) * nodes, data=data, task=task))
     file = Path(CONFIG[1])
     file.write_text(file.read_text().replace('"t.csv"', '"../../t.csv"'))
 
@@ -159,19 +152,18 @@ def test_only_the_feature_that_gives_the_label_away_is_reported(columns):
     assert "Warning: after " in output
 
 
-@pytest.mark.parametrize(("nodes", "protocol"), [(1, 2), (2, 2), (3, 1), (3, 2)])
+@pytest.mark.parametrize("nodes", [1, 2, 3])
 @pytest.mark.parametrize("labels", [["no", "yes"] * (ROWS // 2), [row**4 / 7 for row in range(ROWS)]])
-def test_study_is_finite_and_suits_the_cluster(nodes, protocol, labels):
+def test_study_is_finite_and_suits_the_cluster(nodes, labels):
     write_table({"y": labels, "patient": [row // 4 for row in range(ROWS)]})
-    make_cluster(nodes, protocol)
+    make_cluster(nodes)
     run("study", "new", "s", "--label", "Y", *CONFIG)
     file = Path("s.toml")
     study = load_study(file)
     assert study.rounds.last
     assert study.rounds.patience
     assert (study.privacy.exchange, study.privacy.trusted_sites) == (("sum", False) if nodes > 2 else ("sealed", True))
-    assert study.task.options.get("split") == ({"group": "patient"} if protocol == 2 else None)
-    assert protocol == 2 or not (study.privacy.shares_site_metrics or "range" in study.task.options)
+    assert study.task.options["split"]["group"] == "patient"
     run("check", file, *CONFIG)
 
 
@@ -284,26 +276,12 @@ def test_trees_are_shallow_only_for_a_small_table(rows, depth):
     assert load_study(Path("s.toml")).tree_settings.max_depth == depth
 
 
-def test_model_selects_its_options_and_an_older_cluster_gets_none():
+def test_model_selects_its_options():
     write_table({"y": range(ROWS), "job": ["a", "b"] * 100, "site": ["A"] * ROWS})
     options, output = new()
     assert (options["unlisted_buckets"], options["calibrate"], "--model trees" in output) == (32, True, True)
     options, _ = new("--force", "--model", "trees")
     assert (options["model"], options["unlisted_buckets"], options["categories"]["site"]) == ("trees", 1024, 1024)
-    make_cluster(protocol=2)
-    options, output = new("--force", *CONFIG)
-    assert not {"unlisted_buckets", "calibrate"} & options.keys()
-    assert "member finalize" in output
-    assert "protocol 3" in run("study", "new", "t", "--label", "y", "--model", "trees", *CONFIG, status=1).stderr
-
-
-def test_study_is_the_same_while_a_new_cluster_starts(monkeypatch):
-    write_table({})
-    make_cluster(protocol=3)
-    before, _ = new(*CONFIG)
-    monkeypatch.setattr(NodeApi, "status", lambda _, study=None: replace(STATUS, protocol=1))
-    monkeypatch.setattr(NodeApi, "studies", lambda _: [])
-    assert new("--force", *CONFIG)[0] == before
 
 
 def test_study_suits_all_tables_that_init_got():
@@ -397,23 +375,19 @@ def test_sites_must_be_members_and_decide_the_exchange():
     assert (privacy.sites, privacy.exchange) == (("node0", "node1"), "sealed")
 
 
-@pytest.mark.parametrize(
-    ("protocol", "options", "is_new"), [(6, (), True), (5, (), False), (6, ("--epsilon=3",), False)]
-)
-def test_network_has_a_schedule_only_with_protocol_6_and_without_epsilon(protocol, options, is_new):
-    write_table({})
-    make_cluster(protocol=protocol)
-    run("study", "new", "s", "--label", "y", *options, *CONFIG)
-
-    study = load_study(Path("s.toml"))
-    task_features = task_type(study.task).protocol_features()
-    assert (6 in required_features(study).values()) == is_new
-    assert (6 in task_features.values()) == is_new
-    assert (study.aggregation.strategy == "fedavgm") == is_new
-
-
 def test_wide_table_gets_no_bins_and_a_lower_learning_rate():
     write_table({f"x{number}": draw(lambda rng: round(rng.random(), 3), seed=number) for number in range(500)})
     options, _ = new()
     assert "numeric_bins" not in options
     assert load_study(Path("s.toml")).training.learning_rate == 0.004
+
+
+@pytest.mark.parametrize(("options", "has_schedule"), [((), True), (("--epsilon=3",), False)])
+def test_network_has_a_schedule_only_without_epsilon(options, has_schedule):
+    write_table({})
+    run("study", "new", "s", "--label", "y", "--data", "t.csv", *options)
+
+    study = load_study(Path("s.toml"))
+    assert (study.training.schedule == "cosine") == has_schedule
+    assert (study.aggregation.strategy == "fedavgm") == has_schedule
+    assert "reader" not in study.task.options

@@ -10,7 +10,7 @@ import pytest
 from appliance.protocol.settings import Data
 from appliance.tables.read_mode import ReadMode
 from appliance.trainer.tabular.task import tabular
-from tests.unit.drafting.test_new import CONFIG, DAYS, ROWS, draw, make_cluster, new, run, write_table
+from tests.unit.drafting.test_new import DAYS, ROWS, draw, new, run, write_table
 
 PERSONS = [row // 4 for row in range(ROWS)]
 AGES = draw(lambda rng: rng.randrange(20, 90), seed=3)
@@ -266,13 +266,3 @@ def test_generated_options_suit_epsilon(columns):
     options, _ = new()
 
     assert 20 < len(validation_rows(options, ReadMode.PRIVATE)) < 70
-
-
-@pytest.mark.parametrize(("columns", "split"), [({}, None), ({"patient": PERSONS}, {"group": "patient"})])
-def test_cluster_at_protocol_3_gets_no_newer_key(columns, split):
-    write_table(columns)
-    make_cluster(protocol=3)
-    options, output = new(*CONFIG)
-
-    assert options.get("split") == split
-    assert ("member finalize" in output) == (split is None)

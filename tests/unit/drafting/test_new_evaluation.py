@@ -36,7 +36,6 @@ class Cluster:
     """A running node with one finished study."""
 
     def __init__(self):
-        self.protocol = 4
         self.accept = "all"
         self.view = SimpleNamespace(state="finished", model=object(), best=None, trained_rounds=9)
         self.report(sensitivity=0.5)
@@ -51,7 +50,7 @@ class Cluster:
 
     def observe(self, config):
         config = replace(config, studies=replace(config.studies, accept=self.accept))
-        self.check = StartCheck(config=config, members=MEMBERS, protocol=self.protocol, studies=[])
+        self.check = StartCheck(config=config, members=MEMBERS, studies=[])
         return self.check
 
     def new(self, *arguments):
@@ -116,7 +115,6 @@ def test_draft_for_one_site_and_another_dataset_can_start(cluster):
 
 @pytest.mark.parametrize("lowered", [{}, {"min_validation_samples": 3}])
 def test_summary_shows_an_inherited_lowered_minimum(cluster, lowered):
-    cluster.protocol = 5
     cluster.draft(task={"name": "own:make", "bundle": BUNDLE.digest}, privacy=TRAINED["privacy"] | lowered)
     assert ("min_validation_samples" in cluster.output) == bool(lowered)
 
@@ -152,11 +150,8 @@ def test_draft_shares_calibration_only_for_two_classes_and_says_if_that_is_new(c
     assert ("calibration" in cluster.output) == is_new
 
 
-@pytest.mark.parametrize(
-    ("protocol", "changes"), [(3, {}), (4, {"privacy": SHARED | {"epsilon": 2.0}}), (4, {"task": {"name": "script"}})]
-)
-def test_draft_uses_the_validation_split_where_the_key_is_not_available(cluster, protocol, changes):
-    cluster.protocol = protocol
+@pytest.mark.parametrize("changes", [{"privacy": SHARED | {"epsilon": 2.0}}, {"task": {"name": "script"}}])
+def test_draft_uses_the_validation_split_where_the_key_is_not_available(cluster, changes):
     study = cluster.draft(**changes)
     assert not study.rounds.uses_unseen_rows
     assert study.privacy.epsilon == cluster.study.privacy.epsilon
@@ -204,11 +199,5 @@ def test_where_only_narrows_the_models_cohort(cluster, condition, change):
 
 @pytest.mark.parametrize(("arguments", "expected"), [((), 0.2), (("--threshold", "0.05"), 0.05)])
 def test_draft_keeps_the_threshold_or_states_another(cluster, arguments, expected):
-    cluster.protocol = 5
     task = TASK | {"options": TASK["options"] | {"threshold": 0.2}}
     assert cluster.draft(*arguments, task=task).task.threshold == expected
-
-
-def test_threshold_is_not_drafted_before_protocol_5(cluster):
-    assert cluster.new("--threshold", "0.05").exit_code == 1
-    assert not Path("exam.toml").exists()

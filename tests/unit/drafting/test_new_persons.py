@@ -215,11 +215,3 @@ def test_sites_declaration_applies_whatever_the_study_calls_a_person():
         kept(by_patient)
     with pytest.raises(IdentifierError):
         kept(draft(f"{STATISTICS} --where zper=7")[0], data=replace(TABLE, id="zper"))
-
-
-def test_cluster_at_protocol_4_keeps_all_rows_with_a_warning():
-    write_visits()
-    make_cluster(protocol=4)
-    study, result = draft(STATISTICS)
-    assert "per_person" not in study.task.options
-    assert "finalize" in result.stderr

@@ -8,7 +8,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.main import main
-from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.drafting.from_bundle import draft_from_entry
 from appliance.drafting.script_choices import choose_privacy
@@ -16,7 +15,6 @@ from appliance.drafting.study_text import Target
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
-from appliance.protocol.versioning import required_features
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import load_study
 
@@ -76,13 +74,6 @@ def test_option_without_effect_is_rejected(command, option):
     assert not Path("s.toml").exists()
 
 
-def test_key_needs_protocol_7():
-    assert required_features(PRIVATE)["privacy.mechanism"] == 7
-    draft = draft_from_entry("s", "train.py", Target(data="d", protocol=6))
-    with pytest.raises(OperatorError, match="protocol 7"):
-        choose_privacy(draft, 3.0, None, protocol=6)
-
-
 @pytest.mark.parametrize(
     ("key", "value", "named"),
     [
@@ -104,6 +95,6 @@ def test_private_script_rejects_a_key(key, value, named):
 
 
 def test_comments_promise_no_shared_metrics():
-    draft = draft_from_entry("s", "train.py", Target(data="d", members=3, protocol=7))
+    draft = draft_from_entry("s", "train.py", Target(data="d", members=3))
     assert "validation metrics" in draft.text
-    assert "validation metrics" not in choose_privacy(draft, 3.0, None, protocol=7).text
+    assert "validation metrics" not in choose_privacy(draft, 3.0, None).text

@@ -14,9 +14,8 @@ def test_model_is_validated_only_with_the_flag(flags):
     assert study.task.options["analyses"][-1].get("validate") == (True if flags else None)
 
 
-@pytest.mark.parametrize(("label", "protocol"), [("y", 5), ("dead", 4)])
-def test_validation_of_a_linear_model_or_at_protocol_4_is_refused(label, protocol):
+def test_validation_of_a_linear_model_is_refused():
     patients().to_csv("t.csv", index=False)
-    make_cluster(protocol=protocol)
-    options = f"--template statistics --label {label} --term x --validate"
+    make_cluster()
+    options = "--template statistics --label y --term x --validate"
     assert "--validate" in run("study", "new", "s", *CONFIG, *options.split(), status=1).stderr

@@ -1,6 +1,5 @@
 """Parsing and rendering study files: an error is one line with the file, the key and the allowed values."""
 
-import dataclasses
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_initial_error, find_study_error
-from appliance.study_setup.start_rules import ANY_CLUSTER, validate_initial_model, validate_start
+from appliance.study_setup.start_rules import validate_initial_model
 from appliance.study_setup.study_file import (
     load_study,
     load_study_with_warning,
@@ -46,7 +45,7 @@ watch = "auroc"
 """,
         "s.toml",
     )
-    assert study.task == TaskSettings("tabular", "mortgages", options={"label": "refused"})
+    assert study.task == TaskSettings("tabular", "mortgages", options={"label": "refused", "calibrate": True})
     assert study.rounds == Rounds(last=50, patience=5, watch="auroc")
 
 
@@ -173,8 +172,8 @@ def _model_of(size: int) -> InitialModel:
 def test_sealed_study_whose_messages_reach_4_gib_does_not_start(strategy: StrategyName, size: int) -> None:
     study = Study("s", aggregation=Aggregation(strategy))
     with pytest.raises(OperatorError, match='exchange = "sum"'):
-        validate_initial_model(study, ANY_CLUSTER, _model_of(size))
-    assert find_initial_error(study, _model_of(size)) == "", "nodes of all releases accept the same entries"
+        validate_initial_model(study, _model_of(size))
+    assert find_initial_error(study, _model_of(size)) == "", "a stored entry must still replay"
 
 
 @pytest.mark.parametrize(
@@ -186,7 +185,7 @@ def test_sealed_study_whose_messages_reach_4_gib_does_not_start(strategy: Strate
     ],
 )
 def test_large_model_starts_if_it_fits_or_is_not_sealed(study: Study, size: int) -> None:
-    validate_initial_model(study, ANY_CLUSTER, _model_of(size))
+    validate_initial_model(study, _model_of(size))
 
 
 SEALED_WARNING = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
@@ -337,10 +336,3 @@ def test_study_and_digest_round_trip_through_toml_msgpack_and_json(study: Study)
     ):
         assert decoded == study
         assert decoded.digest == study.digest
-
-
-def test_study_without_norm_limits_needs_protocol_4() -> None:
-    study = Study("s", aggregation=Aggregation(attackers=0))
-    validate_start(study, ANY_CLUSTER)
-    with pytest.raises(OperatorError, match="attackers = 0 needs protocol 4"):
-        validate_start(study, dataclasses.replace(ANY_CLUSTER, protocol=3))

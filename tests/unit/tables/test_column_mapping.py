@@ -67,7 +67,7 @@ def test_missing_column_is_error_unless_declared_absent(tmp_path: Path) -> None:
         rows(site(tmp_path, "without", without))
     assert str(raised.value).endswith(
         "without.csv has no column weight; it has wieght, age, sex, town, ill. To use one of them, map it in "
-        'node.toml, under this data: columns = { "weight" = "wieght" }; false instead of a name declares the column '
+        'node.toml, under this data: columns = {weight = "wieght"}; false instead of a name declares the column '
         "absent"
     )
     features, _ = rows(site(tmp_path, "without", without, columns={"weight": False, "sex": False}))
@@ -97,7 +97,7 @@ def test_unmatched_codes_produce_warning_with_remedy(tmp_path: Path) -> None:
     assert schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data).lines == [
         "WARNING: sex: 0 of 60 rows match, 60 have other values: 2 (40), 1 (20). The study lists f, m. Other values "
         "count as one, so new categories need unlisted_buckets in the study. If this site uses different codes "
-        'for the listed values, map them in node.toml, under this data: values."sex" = { "2" = "..." }',
+        'for the listed values, map them in node.toml, under this data: values.sex = {2 = "..."}',
         "weight: declared absent in node.toml",
         "town: 40 of 60 rows match, 20 missing",
         "every other column matches in all 60 rows",
@@ -113,7 +113,7 @@ def test_report_suggests_mapping_for_stripped_leading_zeros(tmp_path: Path) -> N
     data = site(tmp_path, "zeros", "postcode,y\n" + "1067,0\n8001,1\n" * 10)
     [line] = schema_check.match_report(TaskSettings("tabular", "x", options=options), data).lines
     assert line.startswith("WARNING: postcode: 10 of 20 rows match, 10 have other values: 1067 (10).")
-    assert line.endswith('values."postcode" = { "1067" = "01067" }')
+    assert line.endswith('values.postcode = {1067 = "01067"}')
 
 
 def test_report_escapes_control_characters(tmp_path: Path) -> None:

@@ -116,17 +116,7 @@ def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
             "income\tjob\n1,234\ta\n950\tb\n",
             "line 2: income has 1,234: write 1234 if that is more than a thousand, else 1,2340",
         ),
-        ("income,job\n1,a\n2,Москва\n".encode("cp1251"), "line 3 is not UTF-8; save the file as CSV UTF-8"),
-        ("income,job\n1,Zürich\n2,".encode() + b"Z\xfcrich\n", "line 2 is not UTF-8; save the file as CSV UTF-8"),
-        ("income,job\n1,Genève\n".encode("cp1252"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
-        ("income,job\n1,Łódź\n".encode("cp1250"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
-        ("income,job\n1,Gefäß\n".encode("mac_roman"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
-        ("income,job\n1,Málaga\n".encode("cp850"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
-        ("income,job\n1,д\n".encode("cp1251"), "line 2 is not UTF-8; save the file as CSV UTF-8"),
-        (
-            "income,job\n1,a\0\n",
-            "line 2 has NUL bytes, so the file is not text; save the file as CSV UTF-8",
-        ),
+        ("income,job\n" + "1,a\n" * 50 + "1,a\0\n", "line 52 has NUL bytes"),
         ('income\tjob\n1\t"a\n2\tb\n3\t"a\n', "line 2: the quote before 'a' is not closed"),
         ('income\tjob\tpaid\n1\t"a\tno\n2\tb"\tyes\n', "line 2: the quote before 'a\\tno' is not closed"),
         ('income,job\n1, "a, b"\n', "line 2 has a space before a quote; remove such spaces"),
@@ -139,18 +129,6 @@ def test_equivalent_categorical_values_are_normalized(tmp_path: Path) -> None:
 )
 def test_malformed_csv_error_names_problem_and_line(tmp_path: Path, content: str | bytes, message: str) -> None:
     assert read_error(write(tmp_path, content), "income", texts=("job",)).startswith(message)
-
-
-def test_windows_1252_is_accepted_only_when_unambiguous(tmp_path: Path) -> None:
-    """Accented text is accepted in a column that the study does not use, or if it matches a listed category."""
-    table = Table(write(tmp_path, "income,town,name\n1,Genève,Hélène\n2,Paris,Zoë\n", "cp1252"), ["income"], ["town"])
-    values, _ = table.categorical_column("town", ["Genève", "Paris"])
-    assert values == ["genève", "paris"]
-    with pytest.raises(OperatorError, match=r"line 2 .*not UTF-8.*CSV UTF-8"):
-        table.categorical_column("town", ["Lyon"])
-    described = Table(tmp_path / "t.csv")
-    assert [described.summary(name).distinct for name in described.names] == [2, 2, 2]
-    assert [line.split()[0] for line in described.warnings if "not UTF-8" in line] == ["town", "name"]
 
 
 def test_unreadable_path_error_names_cause(tmp_path: Path) -> None:

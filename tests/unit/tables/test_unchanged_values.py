@@ -1,4 +1,4 @@
-"""The reader changes no value: one table gives one result in every format, and earlier studies keep their inputs."""
+"""The reader changes no value: one table gives one result in every format."""
 
 import tracemalloc
 from decimal import Decimal
@@ -103,27 +103,23 @@ def test_values_that_are_listed_in_several_cases_stay_apart(tmp_path):
 
 
 @pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE_STRICT])
-def test_trailing_plus_is_no_number_except_in_an_earlier_study(tmp_path, mode):
+@pytest.mark.parametrize("stored", [{}, {"reader": 2}])
+def test_trailing_plus_is_no_number(tmp_path, mode, stored):
     (path := tmp_path / "t.csv").write_text("n,y\n1,0\n2+,1\n+3,0\n1e+1,1\n")
-    assert features(path, mode, numbers=["n"])[0] == [1, 2, 3, 10]
     with pytest.raises(OperatorError, match=r"not a number: '2\+'"):
-        features(path, mode, numbers=["n"], reader=2)
-    assert TableRows(Data("table", path), is_legacy=True).numbers("n").tolist() == [1, 2, 3, 10]
+        features(path, mode, numbers=["n"], **stored)
 
 
-def test_cells_merged_down_a_column_are_filled_unless_rows_must_be_read_as_before_or_alone(tmp_path):
+def test_cells_merged_down_a_column_are_filled_unless_rows_must_be_read_alone(tmp_path):
     def merge(sheet):
         sheet.merge_range("A2:A4", 7)
         sheet.merge_range("A5:A6", 8)
 
     path = write_workbook(tmp_path / "t.xlsx", [["dose", "y"], *([None, row % 2] for row in range(5))], merge)
-    assert features(path, numbers=["dose"], reader=2) == ([7, 7, 7, 8, 8], [])
-    for values, warnings in (
-        features(path, numbers=["dose"]),
-        features(path, ReadMode.PRIVATE, numbers=["dose"], reader=2),
-    ):
-        assert np.isnan(values).sum() == 3
-        assert "A2:A4" in warnings[0]
+    assert features(path, numbers=["dose"]) == ([7, 7, 7, 8, 8], [])
+    values, warnings = features(path, ReadMode.PRIVATE, numbers=["dose"])
+    assert np.isnan(values).sum() == 3
+    assert "A2:A4" in warnings[0]
 
 
 @pytest.mark.slow

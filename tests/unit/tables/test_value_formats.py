@@ -128,7 +128,7 @@ def test_other_columns_settle_a_thousands_separator_with_a_warning(tmp_path):
 def test_unclear_dash_is_missing_with_a_warning_until_it_is_mapped(read):
     table = read(["(5.00)", "-"])
     assert_numbers(table, [-5, NAN])
-    assert '{ "-" = 0 }' in table.warnings[0]
+    assert "{- = 0}" in table.warnings[0]
     table = read(["(5.00)", "-"], values={"x": {"-": 0}})
     assert_numbers(table, [-5, 0])
     assert table.warnings == []

@@ -36,7 +36,6 @@ MAY_RECOGNIZE_TASKS = {
     # These define formats, which must not follow a change in a class.
     "protocol/study.py",
     "protocol/study_validation.py",
-    "protocol/versioning.py",
     "analysis/versions.py",
     "federation/studies/provenance.py",
     # These map a name to the trainer's code, or inspect the object that this code has created.

@@ -11,7 +11,7 @@ from statsmodels.stats.meta_analysis import combine_effects
 from appliance.analysis.display.tables import display_table
 from appliance.analysis.statistics import likelihoods
 from appliance.analysis.statistics.inference import with_inference
-from appliance.analysis.statistics.option_parsing import parse_options, version_2_keys
+from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, analyze, model, patients
 
@@ -143,17 +143,3 @@ def test_undefined_derived_value_is_an_error_even_if_where_would_drop_it():
 def test_invalid_derived_column_is_named(derived, key):
     with pytest.raises(OperatorError, match=rf"derived\.d\.{key}"):
         parse_options(COLUMNS | {"derived": {"d": derived}, "analyses": [CURVES]})
-
-
-def test_what_version_1_lacks_is_recognized():
-    def keys(*analyses, **more):
-        return version_2_keys(COLUMNS | {"analyses": [*analyses], **more})
-
-    assert not keys(CURVES, model("linear", by_site=True), model("cox"), where={"x": {"from": 1}})
-    later = (
-        model("cox", by="stage"),
-        model("cox", ["x", "z", "x:z"]),
-        CURVES | {"times": [1]},
-        model("cox", robust=True),
-    )
-    assert len(keys(*later, where={"x": {"from": "2021-01-01"}}, labels={})) == 6

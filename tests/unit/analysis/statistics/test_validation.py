@@ -9,8 +9,6 @@ from appliance.analysis.statistics.disclosure import describe_risks, describe_to
 from appliance.analysis.statistics.inference import with_inference
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
-from appliance.protocol.settings import TaskSettings
-from appliance.task_types.registry import task_type
 from bench.validation import TABLES, generate, load, refit, validate
 from tests.unit.analysis.statistics.sites import DECLARED, analyze, model, patients
 from tests.unit.analysis.statistics.test_stored_versions import recompute
@@ -116,10 +114,8 @@ def test_few_events_with_pairs_are_not_validated():
 
 
 @pytest.mark.parametrize("is_validated", [True, False])
-def test_key_needs_protocol_5_and_is_reviewed_if_true(is_validated):
+def test_key_is_reviewed_if_true(is_validated):
     options = DECLARED | {"analyses": [model("cox", validate=is_validated)]}
-    task = TaskSettings("statistics", "table", options=options, kind="analysis")
-    assert max(task_type(task).protocol_features().values()) == 5
     for describe in (describe_totals, describe_risks):
         assert ("counts of pairs" in " ".join(describe(parse_options(options)))) == is_validated
 

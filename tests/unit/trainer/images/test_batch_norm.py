@@ -58,9 +58,9 @@ def data(tmp_path, monkeypatch):
     return Data("images", write_classes(tmp_path / "images", CLASSES))
 
 
-def draft(data, protocol=4, architecture=SMALL, **choices):
+def draft(data, architecture=SMALL, **choices):
     choices = ImageChoices(architecture=architecture, size=32, **choices)
-    text = draft_from_images("s", [data], choices, Path(), Target("images", protocol=protocol)).text
+    text = draft_from_images("s", [data], choices, Path(), Target("images")).text
     Path("s.toml").write_text(text.replace("epochs = 10", "epochs = 2"))
     return load_study(Path("s.toml"))
 
@@ -85,15 +85,12 @@ def batch_norm_layers(network):
         ({"weights": WEIGHTS}, "frozen", 0.0001),
         ({"weights": WEIGHTS, "freeze": True}, "frozen", 0.01),
         ({"weights": WEIGHTS, "freeze": True, "architecture": "squeezenet1_1"}, None, 0.001),
-        ({"weights": WEIGHTS, "protocol": 3}, None, 0.0003),
     ],
 )
 def test_draft_has_the_mode_only_where_it_applies(data, choices, mode, learning_rate):
     study = draft(data, **choices)
     assert study.task.options.get("batch_norm") == mode
     assert study.training.learning_rate == learning_rate
-    if mode:
-        assert task_type(study.task).protocol_features()["task.options.batch_norm"] == 4
 
 
 def test_frozen_mode_needs_weights_or_an_initial_model(data):
@@ -105,10 +102,9 @@ def test_frozen_mode_needs_weights_or_an_initial_model(data):
 
 
 def test_private_draft_trains_a_pretrained_network_and_keeps_its_statistics(data):
-    study = draft(data, protocol=7, weights=WEIGHTS, epsilon=8.0)
+    study = draft(data, weights=WEIGHTS, epsilon=8.0)
     assert study.privacy.epsilon == 8
     assert study.task.options["freeze"]
-    assert [*task_type(study.task).privacy_features().values()] == [7]
 
     trainer = trainer_of(study, data)
     base = trainer.initial_model()
@@ -121,10 +117,9 @@ def test_private_draft_trains_a_pretrained_network_and_keeps_its_statistics(data
 @pytest.mark.parametrize(
     ("choices", "remedy"),
     [
-        ({"protocol": 7}, "--weights"),
-        ({"protocol": 6, "weights": WEIGHTS}, "member finalize"),
-        ({"protocol": 7, "weights": WEIGHTS, "group": "[0-9]+"}, "--group"),
-        ({"protocol": 7, "weights": WEIGHTS, "compute_last_layer": True}, "--compute-last-layer"),
+        ({}, "--weights"),
+        ({"weights": WEIGHTS, "group": "[0-9]+"}, "--group"),
+        ({"weights": WEIGHTS, "compute_last_layer": True}, "--compute-last-layer"),
     ],
 )
 def test_private_draft_that_could_not_run_is_refused(data, choices, remedy):
@@ -147,7 +142,9 @@ def test_new_head_for_two_classes_gives_small_logits(architecture):
 @pytest.mark.release
 @pytest.mark.parametrize("mode", ["frozen", "adaptive"])
 def test_mode_continues_a_study_without_the_key_and_resumes_and_exports(data, mode):
-    earlier = trainer_of(draft(data, protocol=3, weights=WEIGHTS), data)
+    without_key = draft(data, weights=WEIGHTS)
+    del without_key.task.options["batch_norm"]
+    earlier = trainer_of(without_key, data)
     base = earlier.train(earlier.initial_model(), round=1, stop=Event()).weights
     study = draft(data, weights=WEIGHTS)
     study.task.options["batch_norm"] = mode

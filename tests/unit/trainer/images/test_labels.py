@@ -27,7 +27,6 @@ from appliance.study_setup.study_file import load_study
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.image_options import ImageOptions
-from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.images.dataset import load_datasets, read_images
 from appliance.trainer.images.predict import predict_images
@@ -160,7 +159,6 @@ def test_chexpert_from_init_to_prediction():
     study = load_study(Path("s.toml"))
     config = load(Path(CONFIG[1]))
     data = config.data["images"]
-    assert task_type(study.task).protocol_features()["task.options.label"] == 4
     assert TABLE.absolute() in set(config.trainer_paths) & set(Inputs.of_data([data]).paths)
 
     predict_images(study, trainer_of("s").initial_model(), ROOT / "train", Path("out.csv"), data)

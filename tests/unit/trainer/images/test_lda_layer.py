@@ -24,7 +24,7 @@ from appliance.local.simulation.simulation import Simulation
 from appliance.node.status.study_findings import study_findings
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study_validation import stored_study_error
-from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.study_setup.study_file import load_study
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.images.lda_trainer import LdaTrainer
@@ -181,11 +181,9 @@ def test_draft_computes_the_layer_only_where_it_can():
     sites = mixed_sites()
     assert draft(sites).rounds.last == 3
     assert draft(sites, freeze=False).computes_last_layer
-    assert required_features(draft(sites))["task.options.last_layer"] == 6
 
     for arguments in (
         {"sites": sites, "weights": None, "freeze": False},
-        {"sites": sites, "target": Target("images", protocol=5)},
         {"sites": sites, "target": Target("images", members=2)},
         {"sites": sites, "architecture": "squeezenet1_1"},
         {"sites": [replace(sites[0], epsilon=3.0)]},

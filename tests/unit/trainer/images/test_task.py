@@ -20,7 +20,6 @@ from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.protocol.settings import Data, Machine
-from appliance.protocol.versioning import required_features
 from appliance.study_setup.study_file import load_study
 from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.evaluation.sample_keys import id_keys
@@ -112,7 +111,6 @@ def test_study_has_the_classes_of_all_sites_and_passes_check_and_simulate():
     run("study", "new", "s", *SMALL, *CONFIG)
     study = load_study(Path("s.toml"))
     assert (study.task.options["classes"], study.task.options["bit_depth"]) == (["ant", "cat", "dog"], 12)
-    assert required_features(study)['task.name = "image-classification"'] == 3
     assert len(trainer_of("s").task.with_all_rows_held_out().held_out) == 20
     assert "3 classes" in run("check", "s.toml", *CONFIG)
     assert "on 2 sites" in run("simulate", "s.toml", "--data=images:n", "--data=images:s", "--rounds", 1)

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from appliance.aggregation.model_schema import find_schema_difference
 from appliance.analysis.statistics import option_parsing
 from appliance.analysis.statistics.columns import read_columns
-from appliance.analysis.versions import version_for_protocol
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, Privacy, TaskSettings
@@ -68,11 +67,11 @@ def warned(lines, word):
     return any(isinstance(line, WarningLine) and word in line for line in lines)
 
 
-def counted(data, where, protocol=4):
+def counted(data, where):
     options = {"numbers": ["age", "dose", "month", "seen"], "categories": {"stage": [0, 1, 2]}}
     options |= {"where": where, "derived": DERIVED, "analyses": [{"method": "count"}]}
     rows = load_rows(TaskSettings(name="statistics", options=options), data)
-    return read_columns(rows, option_parsing.parse_options(options, version_for_protocol(protocol))).index.tolist()
+    return read_columns(rows, option_parsing.parse_options(options)).index.tolist()
 
 
 @pytest.mark.parametrize(
@@ -105,10 +104,6 @@ def test_date_is_compared_in_the_zone_of_its_column(tmp_path, zone, suffix):
     assert counted(data, {"seen": ["2021-01-01"]}) == [100]
     assert counted(data, {"year": ["2021"]}) == list(range(100, 200))
     assert features(load(data, where={"seen": {"from": "2021-01-01"}}))[:, 0].tolist() == list(range(100, 200))
-
-
-def test_analysis_of_an_earlier_protocol_keeps_its_rows(tmp_path):
-    assert counted(write(tmp_path, patients()), {"seen": {"from": "2021-01-01"}}, protocol=3)[0] == 101
 
 
 @pytest.mark.parametrize("where", [{"seen": {"from": 2021}}, {"age": {"to": "2021-01-01"}}])
@@ -221,7 +216,6 @@ def test_derived_group_of_one_row_trains_like_an_empty_one(tmp_path):
 @pytest.mark.parametrize("options", [{"where": ELDERLY}, {"label": "late", "derived": DERIVED}])
 def test_selection_is_refused_with_epsilon(tmp_path, options):
     task = TaskSettings(name="tabular", options=OPTIONS | options)
-    assert max(task_type(task).protocol_features().values()) == 4
     with pytest.raises(OperatorError, match="epsilon"):
         task_type(task).validate(Study("private", task=task, privacy=Privacy(epsilon=1.0)))
     with pytest.raises(OperatorError, match="epsilon"):

@@ -96,6 +96,7 @@ def random_table(rng, kind):
 def test_one_odd_row_changes_no_other_row_and_does_not_stop_training(tmp_path, kind, seed):
     rng, path, encodings = random.Random(f"{kind}{seed}"), tmp_path / "table", ["utf-8", "cp1252"]
     (rows, options, settings), encoding = random_table(rng, kind), rng.choice(encodings)
+    settings["encoding"] = encoding
     before = samples(write(path, rows, kind, encoding), options, ReadMode.PRIVATE_STRICT, **settings)
     assert before == samples(path, options, ReadMode.INFERRED, **settings), "a running study must keep its split"
     for _ in range(12):

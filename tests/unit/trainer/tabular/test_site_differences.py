@@ -9,10 +9,9 @@ from appliance.aggregation.model_schema import find_schema_difference
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.node.api.work_queue import WorkQueue
-from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.settings import Privacy
 from appliance.protocol.study import Study
 from appliance.site.work_orders import Assignment, WorkOrder
-from appliance.study_setup.start_rules import ClusterFacts, validate_start
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
 from appliance.task_types.tabular_options import parse_options
@@ -53,12 +52,6 @@ def test_schema_has_unlisted_buckets_only_if_they_are_set():
 def test_option_without_effect_is_rejected(options):
     with pytest.raises(OperatorError, match=f"options.{next(iter(options))}:"):
         parse_options(OPTIONS | options)
-
-
-@pytest.mark.parametrize("new", [{"unlisted_buckets": 8}, {"optional": []}, {"numbers": ["x"], "categories": {"x": 8}}])
-def test_new_option_needs_protocol_3(new):
-    with pytest.raises(OperatorError, match="protocol 3"):
-        validate_start(Study("s", task=TaskSettings("tabular", options=OPTIONS | new)), ClusterFacts(None, 2, 1, {}))
 
 
 @pytest.mark.parametrize(

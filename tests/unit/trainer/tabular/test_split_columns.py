@@ -19,7 +19,7 @@ from appliance.trainer.tabular.task import tabular
 
 COLUMNS = ["dose", "ward", "seen", "sick", "cost"]
 SPLIT = {"columns": COLUMNS}
-OPTIONS = {"label": "sick", "classes": ["no", "yes"], "numbers": ["tag"], "split": SPLIT, "reader": 2}
+OPTIONS = {"label": "sick", "classes": ["no", "yes"], "numbers": ["tag"], "split": SPLIT}
 
 pytestmark = pytest.mark.slow
 

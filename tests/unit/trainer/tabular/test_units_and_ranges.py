@@ -105,7 +105,6 @@ def test_review_counts_values_outside_the_range_without_a_problem_for_other_site
     (warning,) = [line for line in match_report(make(KG), site([70] * 30 + [999] * 2)).lines if "999" in line]
     assert "2 of 32" in warning
     assert warning.problem is None
-    assert task_type(make(KG)).protocol_features()["task.options.expect"] == 4
 
 
 def test_review_prints_labels_beside_counts(site):

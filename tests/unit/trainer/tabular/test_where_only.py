@@ -9,10 +9,9 @@ from appliance.analysis.statistics.analysis import statistics
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
-from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import value_mapping_hint
 from appliance.tables.identifiers import may_identify
-from appliance.task_types.registry import task_type
 from appliance.trainer.tabular.analysis_rows import TableRows
 from appliance.trainer.tabular.cohort_values import find_rare_selection
 
@@ -32,12 +31,6 @@ def test_unlisted_value_is_an_error_only_in_a_declared_category(tmp_path):
     assert select(tmp_path, COUNT) == [0, 3]
     with pytest.raises(OperatorError, match=r"task\.options\.categories"):
         select(tmp_path, DECLARED)
-
-
-@pytest.mark.parametrize(("options", "versions"), [(COUNT, [4]), (DECLARED, [])])
-def test_undeclared_column_needs_protocol_4(options, versions):
-    task = TaskSettings(name="statistics", kind="analysis", data="table", options=options)
-    assert [*task_type(task).protocol_features().values()] == versions
 
 
 @pytest.mark.parametrize("analysis", [{"method": "count", "by": "code"}, {"method": "summary"}])

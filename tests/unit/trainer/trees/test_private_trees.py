@@ -12,8 +12,7 @@ from appliance.aggregation.trees.monotone_check import find_violation
 from appliance.aggregation.trees.private.growth import grow_privately
 from appliance.aggregation.trees.private.queries import private_query
 from appliance.node.api.importance import describe_columns
-from appliance.protocol.study_validation import find_study_error, stored_study_error
-from appliance.protocol.versioning import required_features
+from appliance.protocol.study_validation import find_study_error
 from appliance.trainer.trees.model import load_model
 from tests.unit.trainer.trees.private_sites import make_rows, make_study, make_trainer, train
 
@@ -92,11 +91,9 @@ def test_any_totals_give_a_valid_model(magnitude, tmp_path):
         assert forest.finished_trees == 12
 
 
-def test_private_trees_need_classes_and_protocol_4():
+def test_private_trees_need_classes():
     study = make_study()
     assert not find_study_error(study)
-    assert max(required_features(study).values()) == 4
-    assert stored_study_error(study, protocol=3).startswith("privacy.epsilon:")
 
     regression = replace(study.task, options=study.task.options | {"classes": []})
     assert find_study_error(replace(study, task=regression)).startswith("privacy.epsilon:")
