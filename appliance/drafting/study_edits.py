@@ -1,33 +1,60 @@
 """Changes keys in the text of a study file, and keeps its comments and its layout."""
 
+import contextlib
+import tomllib
 from collections.abc import Mapping
 from typing import Any
 
 import tomlkit
+from tomlkit.exceptions import TOMLKitError
 from tomlkit.items import InlineTable, Table
 
-from appliance.common.toml_text import Value
+from appliance.common.errors import OperatorError
+from appliance.common.toml_text import Value, format_setting
 from appliance.drafting.study_text import pair
 
 
 def with_keys(
     text: str, section: str, values: Mapping[str, Value | None], notes: Mapping[str, str] | None = None
 ) -> str:
-    """Return a study file with these keys set.
+    """Return a study file with these keys set. Raises OperatorError.
 
     Args:
         section: the dotted name of a table, which is added if it is missing; empty for the top level.
         values: the value of each key. None removes the key.
         notes: the comments of the keys that are new.
     """
+    path = section.split(".") if section else []
+    expected = tomllib.loads(text)
+    expected_table = expected
+    for name in path:
+        expected_table = expected_table.setdefault(name, {})
+    for key, value in values.items():
+        if value is None:
+            expected_table.pop(key, None)
+        else:
+            expected_table[key] = value
+
+    # Where dotted keys and sections are mixed, tomlkit can write a key into another table.
+    with contextlib.suppress(TOMLKitError, tomllib.TOMLDecodeError):
+        edited = _edit(text, path, values, notes or {})
+        if tomllib.loads(edited) == expected:
+            return edited
+
+    settings = [format_setting([*path, key], value) for key, value in values.items() if value is not None]
+    remedy = f"set {' and '.join(settings)} in it" if settings else f"remove {' and '.join(values)} from it"
+    raise OperatorError("the study file's layout can't be edited", remedy=remedy)
+
+
+def _edit(text: str, path: list[str], values: Mapping[str, Value | None], notes: Mapping[str, str]) -> str:
     document = tomlkit.parse(text)
     table: Any = document
     is_inline = False
-    is_new = False
-    for name in filter(None, section.split(".")):
-        is_new = name not in table
-        if is_new:
-            table[name] = tomlkit.inline_table() if is_inline else tomlkit.table()
+    for name in path:
+        if name not in table:
+            if not is_inline:
+                return _edit(f"{text.rstrip()}\n\n[{'.'.join(path)}]\n", path, values, notes)
+            table[name] = tomlkit.inline_table()
         table = table[name]
         is_inline = is_inline or isinstance(table, InlineTable)
 
@@ -37,12 +64,9 @@ def with_keys(
             continue
 
         takes_comment = isinstance(table, Table) and not is_inline and key not in table
-        note = (notes or {}).get(key, "") if takes_comment else ""
+        note = notes.get(key, "") if takes_comment else ""
         item: Any = tomlkit.parse(pair(key, value, note)).item(key)
         if is_inline:
             item.trivia.trail = ""
         table[key] = item
-
-    if is_new and not is_inline:
-        table.add(tomlkit.nl())  # before the next section
-    return document.as_string().rstrip() + "\n"
+    return document.as_string()

@@ -147,7 +147,7 @@ def test_table_that_does_not_match_study_is_rejected(tmp_path: Path) -> None:
     assert _load_error(path) == (
         "FILE: line 42: repaid is 'perhaps', but the study lists only no, yes. If it is another class, the study must "
         "list it: study new --class. If this site uses different codes for the listed "
-        'values, map them in node.toml, under this data: values."repaid" = { "perhaps" = "..." }'
+        'values, map them in node.toml, under this data: values.repaid = {perhaps = "..."}'
     )
     assert _load_error(path, numbers=["incom"]).startswith("FILE has no column incom; it has income, debt")
     assert _load_error(path, label="town", classes=["Bern", "Zug"], numbers=["job"], categories={}).startswith(
