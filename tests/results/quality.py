@@ -21,7 +21,7 @@ from sklearn.metrics import d2_log_loss_score, roc_auc_score
 
 from appliance.cli.main import main as cli
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.drafting.study_text import Target
+from appliance.drafting.tabular_plan import TabularPlan
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.study import Study
 from appliance.study_setup.study_file import load_study, render_study
@@ -97,8 +97,8 @@ def _run(*arguments: str) -> None:
 
 def _generate_study(model: str, table: Path, seed: int) -> Study:
     kind = "trees" if model == "trees" else "network"
-    # The options of protocol 6 are not tuned for DP-SGD.
-    with mock.patch.object(Target, "has_protocol_6", model != "private"):
+    # A schedule and server momentum are not tuned for DP-SGD.
+    with mock.patch.object(TabularPlan, "has_schedule", model == "network"):
         _run("study", "new", "draft", "--label", LABEL, "--data", table.name, "--model", kind, "--yes")
     study = load_study(Path("draft.toml"))
     if model != "trees":

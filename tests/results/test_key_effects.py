@@ -41,7 +41,8 @@ EXEMPT = {
     "decides how an update travels": ("delivery.mode", "delivery.window_s"),
     "matters when sites are absent or collude": ("rounds.quorum", "privacy.trusted_sites", "privacy.colluding"),
     "matters when a model gets worse": ("rounds.watch", "rounds.patience", "aggregation.most_drop"),
-    "matters for incomplete or irregular tables": ("task.options.optional", "task.options.reader"),
+    "matters for incomplete or irregular tables": ("task.options.optional",),
+    "is accepted from stored studies, and ignored": ("task.options.reader",),
     "changes only the predicted class; see test_threshold.py": ("task.options.threshold",),
     "gives only notices; see test_package_versions.py": ("task.requirements",),
     "turns an error into a count": ("task.options.unlisted",),
@@ -136,7 +137,7 @@ TABULAR_CHANGES = [
     Change("task.options.trees.monotone", {"a": "decreasing"}),
     Change("task.options.unlisted_buckets", 8, given=LISTED),
     Change("task.options.unlisted_buckets", 8, given={"task.options.categories": {"ward": 4}}),
-    Change("task.options.calibrate", value=True),
+    Change("task.options.calibrate", value=False),
     Change("task.options.where", {"b": {"from": -1}}),
     Change("task.options.derived", {"c": {"of": "a", "transform": "square"}}, given=DERIVED),
 ]
@@ -155,7 +156,7 @@ IMAGE_CHANGES = [
     Change("task.options.held_out", 0.4),
     Change("task.options.group", r"p\d+"),
     Change("task.options.label", "finding"),
-    Change("task.options.copies", "together"),
+    Change("task.options.copies", "separate"),
     Change("task.options.last_layer", "lda", given=SUM | {"rounds.last": 3}),
 ]
 STATISTICS_CHANGES = [

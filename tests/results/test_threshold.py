@@ -15,7 +15,6 @@ from appliance.consent.variant_rules import compare_settings
 from appliance.jobs.model.export_formats import Export
 from appliance.node.summary.confusion import find_confusion
 from appliance.protocol.settings import Data
-from appliance.protocol.versioning import required_features
 from appliance.study_setup.study_file import load_study
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import parse_options
@@ -99,7 +98,6 @@ def test_threshold_that_can_not_apply_is_refused(kind, changes):
 def test_option_of_a_plug_in_keeps_its_own_meaning():
     study = build_study("network", {KEY: 0.2, "task.name": "own:make"})
     assert study.task.threshold is None
-    assert KEY not in required_features(study)
 
 
 def test_study_new_writes_the_threshold_and_another_one_is_no_variant():
@@ -113,7 +111,6 @@ def test_study_new_writes_the_threshold_and_another_one_is_no_variant():
 
     first, second = load_study(Path("a.toml")), load_study(Path("b.toml"))
     assert (first.task.threshold, second.task.threshold) == (0.2, 0.1)
-    assert required_features(first)[KEY] == 5
     assert KEY in compare_settings(first, second).errors[0]
 
     refused = run("study", "new", "c", "--task", "ann", "--data", "digits", "--threshold", 0.2, *common)
