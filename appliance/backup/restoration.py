@@ -25,6 +25,7 @@ from appliance.backup.selection import select_paths
 from appliance.backup.stored_paths import is_backed_up
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import DataName
+from appliance.common.shell import format_command
 from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
 from appliance.consent.approvals import is_superseded
@@ -154,7 +155,10 @@ class Restoration:
         if state.parent == self._file.parent and not state.name.startswith("."):
             return state
         # An archive alone must not choose an arbitrary directory.
-        raise OperatorError(f"the backup's node.toml names the state directory {state}; confirm with --state {state}")
+        option = format_command(["--state", state])
+        raise OperatorError(
+            f"the backup's node.toml names the state directory {state}", remedy=f"confirm with {option}"
+        )
 
     def run(self, now: float) -> Outcome:
         """Restore the files."""

@@ -1,7 +1,6 @@
 """``p2pfl-node data publish`` and ``data withdraw``."""
 
 import contextlib
-import shlex
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.cli.shared.undeclared_id import undeclared_id_warning
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
@@ -109,11 +109,11 @@ def withdraw(file: Path, name: str) -> None:
 
     publications.remove(name)
     click.echo(wrap(f"The description of {name} is withdrawn. Copies that its readers have made remain."))
-    options = [f"--exclude {shlex.quote(column)}" for column in choices.excluded]
-    options += [f"--group {shlex.quote(column)}" for column in choices.groups]
+    options = [format_command(["--exclude", column]) for column in choices.excluded]
+    options += [format_command(["--group", column]) for column in choices.groups]
     if options:
         click.echo("Its options are forgotten. To keep them, repeat them when you publish again:")
-        click.echo(escape_unprintable(f"  {' '.join(options)}"))
+        click.echo(f"  {' '.join(options)}")
 
 
 def _require_table(config: Config, name: str) -> Data:

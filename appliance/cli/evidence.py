@@ -2,7 +2,6 @@
 
 import base64
 import contextlib
-import shlex
 import ssl
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from appliance.cli.shared.options import config_option, digest_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
+from appliance.common.shell import format_command
 from appliance.config.cluster_file import read_cluster_file
 from appliance.config.config import Config, load
 from appliance.evidence import check
@@ -210,7 +210,7 @@ def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple
     if root.allow_majority:
         command.append("--allow-majority")
 
-    click.echo(f"{path} can be verified offline: {shlex.join(command)}")
+    click.echo(f"{path} can be verified offline: {format_command(command)}")
     for line in lines:
         click.echo(line)
 

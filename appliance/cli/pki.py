@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from appliance.cli.pki_anchor import install_renewed, renewal_csr
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.member_options import echo_step, reporting_file_errors
-from appliance.cli.shared.options import FILE, config_option
+from appliance.cli.shared.options import FILE, PROGRAM, config_option
 from appliance.cluster.pki.anchors import format_name, parse_authorities
 from appliance.cluster.pki.authority import Authority, certificate_pem, csr_pem, generate_key, key_pem
 from appliance.cluster.pki.ca_store import CaStore
@@ -20,6 +20,7 @@ from appliance.cluster.pki.certificates import X509_ERRORS, get_cluster_name, ge
 from appliance.cluster.pki.identity import read_certificate
 from appliance.cluster.pki.trust_store import TrustStore, split_crls
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
 from appliance.config.config import Config, load
@@ -170,7 +171,8 @@ def csr(node: str, folder: Path) -> None:
     _make_directory(folder)
     write_atomically(key, key_pem(private_key), 0o600)
     write_atomically(request, content, 0o644)
-    click.echo(f"{request}: have the CA sign it: p2pfl-node pki issue --ca CA_DIR {request}\n{key}: keep it here")
+    command = format_command([PROGRAM, "pki", "issue", "--ca", "CA_DIR", request])
+    click.echo(f"{request}: have the CA sign it: {command}\n{key}: keep it here")
 
 
 @pki.command(examples={"Sign the request of node1": "p2pfl-node pki issue node1.csr --ca authority --host 10.0.0.11"})
@@ -235,7 +237,8 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
             click.echo(f"{target}: was revoked already")
 
     path = folder / "revoked.pem"
-    click.echo(f"{path}: distribute it from any one node: p2pfl-node pki distribute {path}")
+    command = format_command([PROGRAM, "pki", "distribute", path])
+    click.echo(f"{path}: distribute it from any one node: {command}")
 
 
 @pki.command(
@@ -292,10 +295,10 @@ def renew(file: Path, folder: Path | None) -> None:
         echo_step(text, *command, is_local=False)
         echo_step("Then install the certificate, followed by any new intermediate CAs:", "pki", "install", "new.pem")
         return
-    click.echo(
-        f"{request}: have the CA sign it: p2pfl-node pki issue --renew --ca CA_DIR --out new.pem {request.name}\n"
-        f"then: p2pfl-node pki install --config {file} new.pem"
-    )
+
+    issue = format_command([PROGRAM, "pki", "issue", "--renew", "--ca", "CA_DIR", "--out", "new.pem", request.name])
+    install = format_command([PROGRAM, "pki", "install", "--config", file, "new.pem"])
+    click.echo(f"{request}: have the CA sign it: {issue}\nthen: {install}")
 
 
 def _renew_with_ca(config: Config, ca_store: CaStore) -> None:

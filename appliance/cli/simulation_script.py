@@ -3,7 +3,6 @@
 import contextlib
 import os
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ from appliance.cli.shared.script_command import locate_script
 from appliance.cli.study.code_options import CodeOptions
 from appliance.cli.study.new_output import format_summary_line, report_left_out, report_privacy
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.drafting.draft import Draft
@@ -108,7 +108,7 @@ class ScriptOptions:
             words += ["--config", str(config)]
         if self.arguments:
             words += ["--", *self.arguments]
-        return escape_unprintable(f"{program_command()} study new {shlex.join(words)}")
+        return f"{program_command()} study new {format_command(words)}"
 
 
 @contextlib.contextmanager
@@ -117,14 +117,12 @@ def naming_omitted_files(draft: Draft) -> Iterator[None]:
     try:
         yield
     except OperatorError as error:
-        message = str(error)
         for name in find_omitted([*draft.ignored, *draft.omitted], draft.weights):
-            if f"{name}'" in message:
-                path = (draft.source or Path()) / name
-                remedy = f"the bundle lacks {name}: add --include {name} for text, or else --weights {path}"
-                error.args = (f"{remedy}. {message}",)
-                break
-        else:
-            if draft.outside_advice:
-                error.args = (f"{draft.outside_advice}. {message}",)
+            if error.is_about(f"{name}'"):  # Python quotes the path in an OSError
+                include = format_command(["--include", name])
+                weights = format_command(["--weights", (draft.source or Path()) / name])
+                advice = f"the bundle lacks {name}: add {include} for text, or else {weights}"
+                raise error.with_cause(f"{advice}. {error.cause}") from None
+        if draft.outside_advice:
+            raise error.with_cause(f"{draft.outside_advice}. {error.cause}") from None
         raise

@@ -149,7 +149,7 @@ def create_setup(
         directory=directory,
         personalization=config.trainer.personalization,
         find_code=functools.partial(site_code_directory, config),
-        program_settings=functools.partial(_program_settings, file, config, prepared_datasets),
+        program_settings=functools.partial(_program_settings, config, prepared_datasets),
         read_datasets=settings.read,
         prepared_datasets=prepared_datasets,
         prepared_dir=prepared_directory(config),
@@ -158,7 +158,7 @@ def create_setup(
 
 
 def _program_settings(
-    file: Path, config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], study: Study
+    config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], study: Study
 ) -> "SiteSettings":
     from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
@@ -175,17 +175,18 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
         return DryRunResult(state="failed", reason=str(error), problem="other")
 
     result = check_readiness(order, file, config, folder)
-    return replace(result, reason=_explain_sandbox(result.reason, config, folder))
+    explained = _explain_sandbox(OperatorError(result.reason), config, folder)
+    return replace(result, reason=str(explained))
 
 
 def _is_service(folder: Path) -> bool:
     return folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ  # systemd has started it
 
 
-def _explain_sandbox(message: str, config: Config, folder: Path) -> str:
+def _explain_sandbox(error: OperatorError, config: Config, folder: Path) -> OperatorError:
     if _is_service(folder):
-        return explain_hidden_paths(message, config.trainer_paths)
-    return message
+        return explain_hidden_paths(error, config.trainer_paths) or error
+    return error
 
 
 def _create_session(
@@ -200,8 +201,7 @@ def _create_session(
     try:
         return _load_session(config, folder, study, code_dir, watch, file=file)
     except OperatorError as error:
-        error.args = (_explain_sandbox(str(error), config, folder),)
-        raise
+        raise _explain_sandbox(error, config, folder) from error.__cause__
 
 
 def _load_session(

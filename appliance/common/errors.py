@@ -2,6 +2,7 @@
 
 import errno
 import json
+import sys
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Self
 
@@ -56,6 +57,7 @@ class OperatorError(ApplianceError):
         kind: a stable identifier for programs, such as ``node-gone`` or ``disk-full``. Most errors have ``other``.
         remedy: what to do. It is empty if the cause says so already, or if no remedy is known.
         command: the words of a command that applies the remedy, or an empty tuple.
+        os_errno: the ``errno`` of the operating system's error that has led to this one, or None.
     """
 
     kind = "other"
@@ -64,6 +66,7 @@ class OperatorError(ApplianceError):
         fields = ErrorFields(cause=str(cause), kind=kind or self.kind, remedy=remedy, command=tuple(map(str, command)))
         super().__init__(_format_message(fields))
         self.cause, self.kind, self.remedy, self.command = fields
+        self.os_errno = _handled_errno()
 
     @classmethod
     def from_fields(cls, fields: ErrorFields) -> Self:
@@ -91,6 +94,10 @@ class OperatorError(ApplianceError):
         """Return a copy that has a remedy after its own. The command moves into the text of the first remedy."""
         remedies = _join_clauses(_format_remedy(self.fields), remedy)
         return self.with_remedy(remedies)
+
+    def is_about(self, path: object) -> bool:
+        """Return whether the cause names a path. That does not depend on its wording."""
+        return str(path) in self.cause
 
     def with_original_paths(self, original: str, copy: str) -> Self:
         """Return this error about a temporary copy with the paths of the original, which the operator can find."""
@@ -233,6 +240,14 @@ def parse_error_header(header: str | None, message: str) -> ErrorFields:
         remedy=values.get("remedy", ""),
         command=tuple(values.get("command", ())),
     )
+
+
+def _handled_errno() -> int | None:
+    """Return the ``errno`` behind the exception that is being handled. Unlike ``__context__``, it can be sent."""
+    handled = sys.exception()
+    if isinstance(handled, OperatorError):
+        return handled.os_errno
+    return handled.errno if isinstance(handled, OSError) else None
 
 
 def _format_message(fields: ErrorFields) -> str:

@@ -6,11 +6,11 @@ abbreviated option, or for another positional argument.
 """
 
 import re
-import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.protocol.approval_terms import AllowedArguments
 
 _OPTION = re.compile(r"-(?![\d.])")
@@ -39,7 +39,7 @@ def validate_arguments(original: Sequence[str], words: Sequence[str], allowed: A
     """Raise OperatorError unless a command line differs from the original's only by allowed values."""
     listed = _locate_all(original, allowed)
     mismatch = OperatorError(
-        f"its arguments must be {shlex.join(original)}, in this order and form, and may differ only by "
+        f"its arguments must be {format_command(original)}, in this order and form, and may differ only by "
         f"{format_allowed(allowed)}"
     )
 
@@ -62,7 +62,9 @@ def validate_arguments(original: Sequence[str], words: Sequence[str], allowed: A
 
         values = dict.fromkeys([argument.value, *allowed[argument.name]])
         if given.value not in values:
-            raise OperatorError(f"{argument.name} must be one of {', '.join(values)}, not {shlex.quote(given.value)}")
+            raise OperatorError(
+                f"{argument.name} must be one of {', '.join(values)}, not {format_command([given.value])}"
+            )
         del remaining[: given.width]
         index += argument.width
 
@@ -85,7 +87,7 @@ def _locate_all(original: Sequence[str], allowed: AllowedArguments) -> dict[int,
         if argument is None:
             raise OperatorError(
                 f"the original's arguments must have {name} exactly once, with a value and before any --, "
-                f"but they are: {shlex.join(original) or 'none'}"
+                f"but they are: {format_command(original) or 'none'}"
             )
         located[indexes[0]] = argument
     return located

@@ -1,6 +1,5 @@
 """The allow-list of the settings in which a variant may differ from its original. The node and the trainer apply it."""
 
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -11,6 +10,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName
+from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.consent.argument_rules import validate_allowed, validate_arguments
 from appliance.consent.privacy_limit import find_budget
@@ -176,7 +176,7 @@ def _compare_scripts(original: Study, study: Study, allowed: AllowedArguments) -
     comparison = _compare_keys(original, replace(study, task=replace(study.task, options=options)))
 
     if after != before:
-        change = f"its arguments are {shlex.join(after)} instead of {shlex.join(before)}"
+        change = f"its arguments are {format_command(after)} instead of {format_command(before)}"
         comparison.changes.append(escape_unprintable(change))
     try:
         validate_arguments(before, after, allowed)

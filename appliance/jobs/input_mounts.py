@@ -152,7 +152,9 @@ class InputMounts:
                 continue
 
             if not prefix.stat().st_mode & stat.S_IXOTH:
-                raise OperatorError(f"--python: the trainer's user can't read it; run chmod -R a+rX {prefix}")
+                raise OperatorError(
+                    "--python: the trainer's user can't read it", remedy="run", command=["chmod", "-R", "a+rX", prefix]
+                )
             self._mount_original(prefix, target_path)
 
     def _cover_unreachable(self, path: Path) -> Path | None:

@@ -66,17 +66,21 @@ class Failed(Struct, frozen=True, tag="failed"):
     """A job's error. Its class is kept only if commands have a remedy for it."""
 
     fields: ErrorFields
+    os_errno: int | None = None
 
     @classmethod
     def of(cls, error: OperatorError) -> Self:
         cause = escape_unprintable(error.cause)
         remedy = escape_unprintable(error.remedy)
         command = tuple(word.encode(errors="replace").decode() for word in error.command)  # MessagePack needs UTF-8
-        return cls(fields=ErrorFields(cause=cause, kind=error.kind, remedy=remedy, command=command))
+        fields = ErrorFields(cause=cause, kind=error.kind, remedy=remedy, command=command)
+        return cls(fields=fields, os_errno=error.os_errno)
 
     def to_error(self) -> OperatorError:
         error_type = _ERROR_TYPES.get(self.fields.kind, OperatorError)
-        return error_type.from_fields(self.fields)
+        error = error_type.from_fields(self.fields)
+        error.os_errno = self.os_errno
+        return error
 
 
 class Finished(Struct, frozen=True, tag="finished"):

@@ -1,6 +1,7 @@
 """The one way in which a command runs a study's code, or reads the trainer's files."""
 
 import contextlib
+import errno
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -23,7 +24,7 @@ from appliance.system.hidden_paths import explain_hidden_paths
 from appliance.system.output_files import replacing
 from appliance.trainer.loading.task_errors import print_traceback
 
-_ACCESS_ERRORS = ("No such file", "Permission denied", "Read-only file system")
+_ACCESS_ERRORS = (errno.ENOENT, errno.EACCES, errno.EROFS)
 
 
 def execute_job(
@@ -69,9 +70,7 @@ def execute_job(
         raise OperatorError("out of memory; use less data, or a machine with more memory") from None
     except OperatorError as error:
         print_traceback(error)
-        message = _add_remedy(str(error), job, site)
-        error.args = (message,)
-        raise
+        raise _add_remedy(error, job, site) from None
 
 
 def _prefer_installed(sites: Sequence[LocalSite]) -> LocalSite:
@@ -88,7 +87,7 @@ def _require_consent_of(site: LocalSite, code: Code, digest: str, terminal: Term
         return require_consent(code, site, digest, terminal)
     except ConsentError as error:
         if names_site:
-            raise ConsentError(f"{site.file}: {error}") from None
+            raise error.with_context(site.file) from None
         raise
 
 
@@ -124,22 +123,21 @@ def _open_output(target: Path | None) -> Iterator[IO[bytes] | None]:
         raise OperatorError(f"{target} can't be written ({reason})") from None
 
 
-def _add_remedy(message: str, job: Job[Any], site: LocalSite) -> str:
+def _add_remedy(error: OperatorError, job: Job[Any], site: LocalSite) -> OperatorError:
     lacks_root = site.is_installed and not site.drops_root
-    if lacks_root and "Permission denied" in message:
-        return f"{message}; to read the trainer's files, run this command with sudo"
+    if lacks_root and error.os_errno == errno.EACCES:
+        return error.with_further_remedy("to read the trainer's files, run this command with sudo")
 
     is_sandboxed = site.drops_root and transient_unit.is_available()
     if not is_sandboxed:
-        return message
+        return error
 
     configured = [] if site.config is None else site.config.trainer_paths
     unmounted = [path for path in configured if path not in job.inputs.paths]
-    explained = explain_hidden_paths(message, unmounted)
-    if explained != message:
+    if explained := explain_hidden_paths(error, unmounted):
         return explained
 
-    is_access_error = any(text in message for text in _ACCESS_ERRORS)
-    if job.code is not None and is_access_error:
-        return f"{message}; the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
-    return message
+    if job.code is not None and error.os_errno in _ACCESS_ERRORS:
+        sandbox = f"the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
+        return error.with_cause(f"{error.cause}; {sandbox}")
+    return error

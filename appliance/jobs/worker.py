@@ -121,10 +121,10 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
         return [messages.Failed.of(error if isinstance(error, OperatorError) else OperatorError(error))]
     except ModuleNotFoundError as error:
         description = describe_missing_module(error) or error
-        reason = f"{sys.executable}: {description}"
+        failure = OperatorError(f"{sys.executable}: {description}")
     except (Exception, SystemExit) as error:  # a study's code may raise anything
-        reason = f"{type(error).__name__}: {error}"
-    return [messages.Failed.of(OperatorError(reason))]
+        failure = OperatorError(f"{type(error).__name__}: {error}")
+    return [messages.Failed.of(failure)]
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """The part of ``p2pfl-node data check`` that opens the datasets. It reads none of their content."""
 
+import errno
 import itertools
 import os
 import stat
@@ -12,7 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.jobs.job import Caller, Job
 from appliance.protocol.settings import Data
-from appliance.system.hidden_paths import explain_hidden_paths
+from appliance.system.hidden_paths import advise_on_directory, advise_on_label
 from appliance.trainer.images.directory import has_image_suffix, list_images
 
 _MAX_FILES = 1000
@@ -43,21 +44,22 @@ class AccessJob(Job[list[str]], frozen=True):
                     if path in data.paths and path.is_dir():
                         _open_files(path, data)
                 except OSError as error:
-                    problems.append(_describe(name, Path(error.filename), error.strerror or ""))
+                    problems.append(_describe(name, Path(error.filename), error.strerror or "", error.errno))
                 except DataError as error:
-                    problems.append(_describe(name, path, str(error)))
+                    problems.append(_describe(name, path, str(error), error.os_errno))
         return problems
 
 
-def _describe(name: str, path: Path, reason: str) -> str:
-    message = f"data.{name}: the trainer can't open {path} ({reason})"
-    explained = explain_hidden_paths(message, [path])
-    if explained == message or "SELinux" in explained.removeprefix(message):
-        remedy = "correct the path, or put the data there"
-        if "Permission denied" in reason:
-            remedy = "let the trainer's user read it, and enter the directories above it"
-        explained = f"{message}; {remedy}{explained.removeprefix(message)}"
-    return escape_unprintable(explained)
+def _describe(name: str, path: Path, reason: str, number: int | None) -> str:
+    if remedy := advise_on_directory(path):
+        remedies = [remedy]
+    elif number == errno.EACCES:
+        remedies = ["let the trainer's user read it, and enter the directories above it", advise_on_label(path)]
+    else:
+        remedies = ["correct the path, or put the data there"]
+
+    clauses = [f"data.{name}: the trainer can't open {path} ({reason})", *remedies]
+    return escape_unprintable("; ".join(filter(None, clauses)))
 
 
 def _open(path: Path) -> None:

@@ -3,6 +3,8 @@
 import sys
 from pathlib import Path
 
+from appliance.common.shell import format_command
+
 PACKAGED_COMMAND = Path("/usr/bin/p2pfl-node")
 PACKAGED_ENVIRONMENT = Path("/usr/lib64/p2pfl-node")
 """The Python environment of the RPMs. It has no pip, and ``PACKAGED_COMMAND`` ignores all other environments."""
@@ -30,5 +32,5 @@ def install_advice(*libraries: str) -> str:
         return f"the RPMs lack {names}, so use your own Python environment (docs/operations/rhel.md)"
 
     if is_packaged_code():
-        return f"run {sys.executable} -m pip install {names}"
-    return f"run pip install {names}"
+        return "run " + format_command([sys.executable, "-m", "pip", "install", *libraries])
+    return "run " + format_command(["pip", "install", *libraries])

@@ -18,7 +18,9 @@ def read_secret(path: Path) -> bytes:
     """
     content = read_file(path)
     if path.stat().st_mode & _GROUP_OR_WORLD:
-        raise OperatorError(f"{path}: this secret is accessible to other users; run: chmod 600 {path}")
+        raise OperatorError(
+            f"{path}: this secret is accessible to other users", remedy="run", command=["chmod", "600", path]
+        )
     return content
 
 

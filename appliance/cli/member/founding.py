@@ -21,6 +21,7 @@ from appliance.cluster.mesh.proxy_settings import load_proxy, read_proxy_credent
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.shell import format_command
 from appliance.common.wrapping import format_warning
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
 from appliance.config.config import load
@@ -338,7 +339,8 @@ def _parse_data(options: tuple[str, ...], file: Path) -> dict[KeyPath, Value]:
         dataset = Data(source=cast(SourceName, source), path=path)
         name = given_name or dataset.default_name
         if name in names:
-            raise click.UsageError(f"two datasets are called {name}; name them: --data NAME={text}")
+            example = format_command(["--data", f"NAME={text}"])
+            raise click.UsageError(f"two datasets are called {name}; name them: {example}")
         names.add(name)
 
         # A plain directory has the default source, whose name would mislead. It only has to replace another one.
@@ -366,7 +368,8 @@ def _parse_ids(options: tuple[str, ...], given: dict[KeyPath, Value]) -> dict[Ke
         name, _, column = option.rpartition("=")
         tables = [dataset for dataset, source in sources.items() if source == "table" and name in ("", dataset)]
         if not tables:
-            raise click.UsageError(f"--id {option} needs its table: --data {name or 'NAME'}=table:FILE")
+            example = format_command(["--data", f"{name or 'NAME'}=table:FILE"])
+            raise click.UsageError(f"--id {option} needs its table: {example}")
         for table in tables:
             values["data", table, "id"] = column or False
     return values

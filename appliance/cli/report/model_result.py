@@ -1,11 +1,13 @@
 """Fetches all that the report of a model needs from the node."""
 
+import shlex
 import urllib.parse
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
+from appliance.cli.shared.options import PROGRAM
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import Version
 from appliance.sdk.client import LONG_TIMEOUT_S, NodeApi
@@ -52,16 +54,19 @@ def fetch_summary(api: NodeApi, view: StudyView) -> ResultSummary:
 
     if view.is_without_metrics:
         raise OperatorError(
-            f"the study {view.name} has no figures, because its script reports no metrics; for its model, run "
-            f"p2pfl-node model export latest --study {view.name} --out {view.name}.safetensors"
+            f"the study {view.name} has no figures, because its script reports no metrics",
+            remedy="for its model, run",
+            command=[PROGRAM, "model", "export", "latest", "--study", view.name, "--out", f"{view.name}.safetensors"],
         )
     if view.state == "finished":
         cause = "training changed no weight" if view.has_unchanged_weights else "it ended without an evaluated model"
-        raise OperatorError(
-            f"the study {view.name} has no result, because {cause}; see p2pfl-node study show {view.name}"
-        )
-    remedy = view.command or f"p2pfl-node study wait {view.name}"
-    raise OperatorError(f"the study {view.name} has no evaluated model yet ({view.phrase}); run {remedy}")
+        command = [PROGRAM, "study", "show", view.name]
+        raise OperatorError(f"the study {view.name} has no result, because {cause}", remedy="see", command=command)
+
+    command = shlex.split(view.command) or [PROGRAM, "study", "wait", view.name]
+    raise OperatorError(
+        f"the study {view.name} has no evaluated model yet ({view.phrase})", remedy="run", command=command
+    )
 
 
 def fetch_model_result(api: NodeApi, name: str) -> ModelResult:
@@ -90,7 +95,9 @@ def fetch_model_result(api: NodeApi, name: str) -> ModelResult:
             importance=importance,
         )
 
-    raise OperatorError(f"the best model of {name} keeps changing; run p2pfl-node study wait {name}, and try again")
+    raise OperatorError(
+        f"the best model of {name} keeps changing", remedy="try again after", command=[PROGRAM, "study", "wait", name]
+    )
 
 
 def _find_other_versions(

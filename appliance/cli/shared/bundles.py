@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from appliance.cli.shared.options import config_argument
-from appliance.common.errors import OperatorError, with_study_to_prepare
+from appliance.common.errors import OperatorError, prepare_command, with_study_to_prepare
 from appliance.common.shell import format_command
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
@@ -41,8 +41,9 @@ def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
     if bundle is None and study.task.bundle:
         folder = study_file.with_name(study.name + SUFFIX)
         raise OperatorError(
-            f"task.bundle: {folder} does not have this code, which this command would run; for a study of the "
-            f"cluster, write it with p2pfl-node study code NAME --out {folder}, and review it"
+            f"task.bundle: {folder} does not have this code, which this command would run",
+            remedy="for a study of the cluster, write it there and review it",
+            command=["p2pfl-node", "study", "code", "NAME", "--out", folder],
         )
     return bundle
 
@@ -63,10 +64,8 @@ def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) 
 
     directory = find_files_directory(study, study_file.parent)
     if directory is not None and configs:
-        text = (
-            f"this run reads the pinned files from {directory}. The trainer does not, so install them "
-            f"with p2pfl-node study prepare {study_file} --weights {directory}"
-        )
+        command = format_command(prepare_command(study_file, "--weights", directory))
+        text = f"this run reads the pinned files from {directory}. The trainer does not, so install them with {command}"
         click.echo(format_warning(text), err=True)
     return directory
 

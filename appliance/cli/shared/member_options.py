@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import shlex
 import textwrap
 from collections.abc import Iterator, Mapping
 
@@ -12,6 +11,7 @@ from appliance.cli.shared.options import PROGRAM, config_argument
 from appliance.cluster.pki.anchors import format_name, parse_authorities
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.shell import format_command
 from appliance.common.wrapping import WIDTH, wrap
 from appliance.node.membership.member_addresses import find_host_error
 from appliance.protocol.members import MemberRecord, member_fingerprint, parse_address
@@ -59,7 +59,7 @@ def echo_wrapped(text: str, indent: str = "", *, err: bool = False) -> None:
 def echo_step(text: str, *arguments: object, is_local: bool = True) -> None:
     """Print the next step and its command. A command for this machine gets the current ``--config``."""
     echo_wrapped(text)
-    command = shlex.join(map(str, arguments))
+    command = format_command(map(str, arguments))
     if is_local:
         command += config_argument()
     click.echo(f"  {PROGRAM} {command}")

@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import get_args
 import click
 from click.core import ParameterSource
 
+from appliance.common.shell import Word, format_command
 from appliance.config.config import DEFAULT_PATH
 from appliance.protocol.settings import Data, SourceName
 
@@ -35,19 +35,25 @@ def is_given(parameter: str) -> bool:
     return click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
 
 
-def config_argument(file: Path | None = None) -> str:
-    """Return the current command's ``--config`` after a space, or an empty string if it has none.
+def config_words(file: Path | None = None) -> list[Word]:
+    """Return the current command's ``--config`` and its value, or no words if it has none.
 
     ``file`` selects the configuration file, if the command takes several.
     """
     context = click.get_current_context(silent=True)
     if context is None:
-        return ""
+        return []
     if is_given("file"):
-        return " --config " + shlex.quote(str(context.params["file"]))
-    if is_given("files") and file in context.params["files"]:
-        return " --config " + shlex.quote(str(file))
-    return ""
+        return ["--config", context.params["file"]]
+    if is_given("files") and file is not None and file in context.params["files"]:
+        return ["--config", file]
+    return []
+
+
+def config_argument(file: Path | None = None) -> str:
+    """Return ``config_words`` as the end of a printed command: after a space, or as an empty string."""
+    words = config_words(file)
+    return f" {format_command(words)}" if words else ""
 
 
 def with_config(text: str) -> str:
@@ -63,11 +69,11 @@ def program_command() -> str:
     if Path(argv0).name == "__main__.py":
         if on_path:
             return PROGRAM
-        return f"{shlex.quote(sys.executable)} -m p2pfl_node"
+        return format_command([sys.executable, "-m", "p2pfl_node"])
 
     is_same_program = on_path is not None and Path(on_path).resolve() == Path(argv0).resolve()
     if Path(argv0).name == PROGRAM and not is_same_program:
-        return shlex.quote(argv0)
+        return format_command([argv0])
     return PROGRAM
 
 

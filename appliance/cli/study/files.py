@@ -4,7 +4,6 @@ import contextlib
 import glob
 import os
 import re
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
@@ -121,7 +121,7 @@ def _print_items(site: LocalSite, items: Sequence["StoredItem"], study: str | No
 
     path = "PATH"
     if study is not None and items[0].kind == "workspace":
-        path = shlex.quote(escape_unprintable(items[0].path))
+        path = format_command([items[0].path])
     sudo = "sudo " if site.is_installed else ""
     if any(item.kind == "cache" for item in items):
         click.echo("All studies share the caches, which may also hold models that you have put there.")

@@ -1,7 +1,6 @@
 """The last step of ``study new``: shows a draft, writes its files, and names the next commands."""
 
 import os
-import shlex
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from appliance.cli.study.description_lookup import is_forbidden
 from appliance.cli.study.site_options import report_sites, site_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
+from appliance.common.shell import format_command
 from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import WIDTH, format_warning, wrap
@@ -76,7 +76,7 @@ def review_and_write(
 
     preparation = None
     if draft.lacks_packages or lacks_files:
-        preparation = _prepare_command(draft, study, out, shlex.quote(str(out)))
+        preparation = _prepare_command(draft, study, out, format_command([out]))
     _print_next_steps(study, out, site, preparation)
 
 
@@ -120,7 +120,7 @@ def _files_directory(draft: Draft, study: Study, out: Path) -> str:
     directory = find_files_directory(study, out.parent)
     if draft.weights:
         directory = out.with_suffix(FILES_SUFFIX)
-    return "" if directory is None else shlex.quote(directory.name)
+    return "" if directory is None else format_command([directory.name])
 
 
 def _prepare_command(draft: Draft, study: Study, out: Path, target: str) -> str | None:
@@ -353,25 +353,26 @@ def _print_next_steps(study: Study, out: Path, site: LocalSite, preparation: str
 def _next_commands(study: Study, out: Path, site: LocalSite) -> Iterator[str]:
     config = site.config
     program = program_command()
+    file = format_command([out])
     option = config_argument()
     is_analyst = _is_analyst(site)
     can_read_data = config is None or not (is_analyst or is_forbidden(config, study.task.data))
     has_own_code = _is_plugin(study) or bool(study.task.bundle) or task_type(study.task).runs_program
     needs_check = has_own_code or study.privacy.epsilon is not None  # private training hides invalid samples
     if can_read_data and needs_check:
-        yield f"{program} check {out}{option}"
+        yield f"{program} check {file}{option}"
 
     if task_type(study.task).is_started_by_site and not is_analyst:
         if config:
-            socket = shlex.quote(os.path.relpath(config.state / SOCKET))
+            socket = format_command([os.path.relpath(config.state / SOCKET)])
         else:
             socket = "STATE/site/site.sock"
         script_name = study.task.options.get("script", "SCRIPT")
-        script = shlex.quote(str(script_name))
+        script = format_command([str(script_name)])
         yield f"{program} run --no-trainer{option} &  # at each site"
-        yield f"P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site"
+        yield f"P2PFL_SITE={socket} python {script} {study.name} &  # at each site"
 
     if can_read_data and _can_approve(study, site):
-        yield f"{program} study start {out} --wait{option}"
+        yield f"{program} study start {file} --wait{option}"
     else:
-        yield f"{program} study propose {out}{option}"
+        yield f"{program} study propose {file}{option}"

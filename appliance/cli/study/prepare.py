@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shlex
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -14,10 +13,11 @@ from msgspec import Struct
 from appliance.cli.shared.bundles import naming_draft, require_local_bundle
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
-from appliance.cli.shared.options import config_option, with_config
+from appliance.cli.shared.options import PROGRAM, config_option, config_words, with_config
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError, PinnedFilesError
 from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
+from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_lines
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
@@ -155,7 +155,7 @@ def _find_target(config: Config, name: str) -> _Target:
         details = NodeApi(config.state).study(name, archived=True)
     except OperatorError as error:
         if os.path.isfile(f"{name}.toml"):
-            raise OperatorError(f"{error}; for the draft, name its file, {name}.toml") from None
+            raise error.with_further_remedy(f"for the draft, name its file, {name}.toml") from None
         raise
     return _Target(name, details.study, details)
 
@@ -207,7 +207,7 @@ def _confirm(study: Study) -> bool:
 
 
 def _prune_command(target: _Target) -> str:
-    return with_config(f"p2pfl-node study prune {shlex.quote(target.argument)}")
+    return format_command([PROGRAM, "study", "prune", target.argument, *config_words()])
 
 
 def _print_preparation(target: _Target, preparation: Preparation, pinned: str | None) -> None:
@@ -282,13 +282,15 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
         if result.exclusion:
             raise OperatorError(result.exclusion)
     except ConsentError:  # a draft has the code of another member's study
-        command = with_config(f"p2pfl-node check {shlex.quote(target.argument)}")
-        raise OperatorError(f"{study.name} is prepared, but its code needs further consent; run {command}") from None
+        command = [PROGRAM, "check", target.argument, *config_words()]
+        cause = f"{study.name} is prepared, but its code needs further consent"
+        raise OperatorError(cause, remedy="run", command=command) from None
     except OperatorError as error:
-        text = f"this site can't run the study {study.name} yet: {error}"
+        failure = error.with_context(f"this site can't run the study {study.name} yet")
         if preparation.environment is not None and not isinstance(error, PinnedFilesError):
-            text += f". If the installed packages are the cause, return to the site's own with {_prune_command(target)}"
-        raise OperatorError(text) from None
+            remedy = f"if the installed packages are the cause, return to the site's own with {_prune_command(target)}"
+            failure = failure.with_further_remedy(remedy)
+        raise failure from None
     return f"This site can run the study {study.name}.\n{escape_lines(result.report)}"
 
 

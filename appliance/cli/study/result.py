@@ -13,7 +13,7 @@ from appliance.cli.report.model_files import write_model_result
 from appliance.cli.report.model_result import fetch_model_result, fetch_summary
 from appliance.cli.report.snapshot import analysis_snapshot
 from appliance.cli.shared.help_layout import Command
-from appliance.cli.shared.options import config_option, with_config
+from appliance.cli.shared.options import config_option, config_words
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
 from appliance.cli.shared.summary_output import is_on_table, print_site_weights, print_summary
@@ -64,11 +64,13 @@ def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None
 
 @contextlib.contextmanager
 def _commands_with_config() -> Iterator[None]:
-    """Add ``--config`` to the commands in an error's message."""
+    """Add ``--config`` to an error's command."""
     try:
         yield
     except OperatorError as error:
-        raise OperatorError(with_config(str(error))) from None
+        if not error.command:
+            raise
+        raise error.with_remedy(error.remedy, [*error.command, *config_words()]) from None
 
 
 def _model_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, as_json: bool) -> None:

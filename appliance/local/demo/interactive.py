@@ -18,6 +18,7 @@ from aiohttp import web
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.shell import format_command
 from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.local.cluster_checks import fetch_statuses, wait_until
 from appliance.node.api.console import page_routes
@@ -244,7 +245,8 @@ def startup_message(address: str, environment: Mapping[str, str]) -> str:
     if connection := environment.get("SSH_CONNECTION"):
         url = urlsplit(address)
         host = connection.split()[2]  # after the client's address and port
-        lines.append(f"On your own machine, first run: ssh -L {url.port}:{url.netloc} {host}")
+        tunnel = format_command(["ssh", "-L", f"{url.port}:{url.netloc}", host])
+        lines.append(f"On your own machine, first run: {tunnel}")
     return "\n".join([*lines, ""])
 
 

@@ -93,5 +93,4 @@ def naming_site(name: NodeName) -> Iterator[None]:
     try:
         yield
     except OperatorError as error:
-        error.args = (f"{name}: {error}",)
-        raise
+        raise error.with_context(name) from None

@@ -1,5 +1,6 @@
 """Builds the view of an analysis's committed result, or explains why there is none."""
 
+import shlex
 from collections.abc import Iterable
 
 import msgspec
@@ -29,10 +30,10 @@ def require_result(study: StudyView) -> None:
         raise OperatorError(f"the analysis {name} has no result: {failure}{study.cause}")
 
     if study.state == "paused" and study.command:
-        remedy = study.command
+        command = shlex.split(study.command)
     else:
-        remedy = f"p2pfl-node study wait {name}"
-    raise OperatorError(f"the analysis {name} has no result yet ({study.phrase}); run {remedy}")
+        command = ["p2pfl-node", "study", "wait", name]
+    raise OperatorError(f"the analysis {name} has no result yet ({study.phrase})", remedy="run", command=command)
 
 
 def build_result(study: StudyName, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
