@@ -95,6 +95,7 @@ class Publication(Struct, frozen=True, kw_only=True):
         groups = [column.name for column in self.description.columns if column.is_group]
         if data.id is False or data.id in (*groups, *self.choices.groups):  # it would count the same persons
             accepted.append(msgspec.structs.replace(data, id=msgspec.UNSET))
+        accepted += [msgspec.structs.replace(each, encoding=msgspec.UNSET) for each in accepted]
         if self.settings not in map(_digest, accepted):
             return f"[data.{name}] has changed in node.toml"
         return ""

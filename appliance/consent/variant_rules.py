@@ -267,7 +267,7 @@ def _restrict(options: Options, features: set[str]) -> Options:
     """Return the options in a canonical form, with only these features and the entries that they need."""
     numbers = tuple(sorted(features.intersection(options.numbers)))
     categories = {name: encoding for name, encoding in options.categories.items() if name in features}
-    restricted = replace(options, numbers=numbers, categories=categories)
+    restricted = replace(options, numbers=numbers, categories=categories, reader=UNSET)  # ``reader`` has no effect
     if not numbers:
         restricted = replace(restricted, numeric_bins=UNSET)
 

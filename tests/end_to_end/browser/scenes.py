@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT, Absence, format_names
+from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_names
 from appliance.common.errors import OperatorError
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, compute_digest
@@ -118,8 +118,8 @@ def study(
         best=None,
         sites={
             **dict.fromkeys(NODES, SiteView("waiting")),
-            **dict.fromkeys(undecided, SiteView("missing", ABSENCE_TEXTS["approval"])),
-            **dict.fromkeys(refused, SiteView("missing", STUDY_REFUSED_TEXT)),
+            **dict.fromkeys(undecided, SiteView.missing("approval")),
+            **dict.fromkeys(refused, SiteView.missing("refused")),
         },
         watch=watch,
         approvals="; ".join(f"{words} {format_names(nodes)}" for words, nodes in decisions if nodes),
@@ -205,14 +205,12 @@ def with_diagnostics(status: Status, began_s_ago: float = 740.0, faults: Sequenc
 
 def missing(absence: Absence, node: str = "node4") -> Status:
     """Return a cluster in which one site does not contribute."""
-    return healthy(sites={**healthy().sites, node: SiteView("missing", ABSENCE_TEXTS[absence])})
+    return healthy(sites={**healthy().sites, node: SiteView.missing(absence)})
 
 
 def _down(*nodes: str, **changes: object) -> Status:
     peers = {peer: "down" if peer in nodes else "up" for peer in NODES[1:]}
-    sites = {
-        node: SiteView("missing", ABSENCE_TEXTS["down"]) if node in nodes else SiteView("finished") for node in NODES
-    }
+    sites = {node: SiteView.missing("down") if node in nodes else SiteView("finished") for node in NODES}
     return healthy(peers=peers, sites=sites, **changes)
 
 
@@ -246,7 +244,7 @@ def _queue() -> Status:
             ),
             study("sepsis", "paused", "paused: an operator at node1 paused it", version=41, watch="auroc"),
         ],
-        sites={**healthy().sites, "node4": SiteView("missing", STUDY_REFUSED_TEXT)},
+        sites={**healthy().sites, "node4": SiteView.missing("refused")},
     )
 
 
@@ -273,7 +271,7 @@ def _hospitals() -> Status:
     """Twelve sites with long names."""
     cities = ("berlin", "lyon", "porto", "graz", "turin", "malmoe", "ghent", "brno", "riga", "cork", "basel", "split")
     names = [f"{city}-university-hospital-1" for city in cities]
-    sites = {**dict.fromkeys(names, SiteView("finished")), names[3]: SiteView("missing", ABSENCE_TEXTS["late"])}
+    sites = {**dict.fromkeys(names, SiteView("finished")), names[3]: SiteView.missing("late")}
     return healthy(node=names[0], leader=names[2], peers=dict.fromkeys(names[1:], "up"), sites=sites)
 
 

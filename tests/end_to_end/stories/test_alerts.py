@@ -16,7 +16,6 @@ import msgspec
 import pytest
 import yaml
 
-from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Member
@@ -71,17 +70,17 @@ def _change(**fields: object) -> Callable[[FakeNode], None]:
 
 
 def _node_is_down(node: FakeNode) -> None:
-    sites = {**node.state.sites, "node2": SiteView("missing", "it is down")}
+    sites = {**node.state.sites, "node2": SiteView.missing("down")}
     _change(peers={**node.state.peers, "node2": "down"}, sites=sites)(node)
 
 
 def _site_fails(node: FakeNode) -> None:
-    _change(sites={**node.state.sites, "node2": SiteView("missing", "its task failed")})(node)
+    _change(sites={**node.state.sites, "node2": SiteView.missing("task")})(node)
 
 
 def _site_refuses(node: FakeNode) -> None:
     """A refusal is an operator's decision, so it must not raise an alert."""
-    _change(sites={**node.state.sites, "node2": SiteView("missing", STUDY_REFUSED_TEXT)})(node)
+    _change(sites={**node.state.sites, "node2": SiteView.missing("refused")})(node)
 
 
 def _study_finishes(node: FakeNode) -> None:
@@ -128,10 +127,14 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "nights": (5, _sites_train_at_night, set()),
     "study-finished": (5, _study_finishes, set()),
     "clock": (3, _clock_is_wrong, {"P2pflClockWrong"}),
-    "fault": (5, _change(faults=["state: can't write /state/log"]), {"P2pflFault"}),
+    "fault": (5, _change(faults=["state: can't write /state/log"], fault_areas=["state"]), {"P2pflFault"}),
     "certificate": (
         5,
-        _change(certificate=CertificateView(time.time() + DAY_S, 1.0, 4e9), faults=["certificate: it ends soon"]),
+        _change(
+            certificate=CertificateView(time.time() + DAY_S, 1.0, 4e9),
+            faults=["certificate: it ends soon"],
+            fault_areas=["certificate"],
+        ),
         {"P2pflCertificateExpires"},
     ),
     "short-lived": (5, _change(certificate=CertificateView(time.time() + 9 * DAY_S, 9.0, 4e9, 32.0)), set()),

@@ -8,7 +8,6 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.config.config import load
-from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
 from appliance.study_setup.study_file import load_study
 
 TASK = """
@@ -102,17 +101,3 @@ def test_endless_first_studies_are_trials():
     assert (trial.name, trial.task, trial.privacy) == (plain.name, plain.task, plain.privacy)
     assert trial.rounds == load_study(Path("c/node0/study.toml")).rounds
     assert trial.rounds.grace_period_s == 5
-
-
-@pytest.mark.parametrize("protocol", range(1, PROTOCOL_VERSION + 1))
-def test_ansible_chooses_a_first_study_that_the_initial_protocol_supports(protocol):
-    jinja2, yaml = pytest.importorskip("jinja2"), pytest.importorskip("yaml")
-    role = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"
-    tasks = yaml.safe_load((role / "tasks/configure.yml").read_text())
-    [task] = [task for task in tasks if task["name"] == "Copy the first study file"]
-    source = jinja2.Template(task["ansible.builtin.copy"]["src"])
-
-    study = load_study(role / "files" / source.render(p2pfl_node_study="study.toml", p2pfl_node_protocol=str(protocol)))
-    assert max(required_features(study).values(), default=1) <= protocol
-    assert (study.is_trial, study.rounds.grace_period_s) == (protocol >= 2, 5 if protocol >= 3 else 120)
-    assert source.render(p2pfl_node_study="mine.toml", p2pfl_node_protocol=str(protocol)) == "mine.toml"

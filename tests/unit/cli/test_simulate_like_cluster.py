@@ -30,7 +30,7 @@ import pathlib
 import numpy as np
 from p2pfl_node import Site
 
-for count, work in enumerate(Site().work(first={"w": np.zeros(2)})):
+for count, work in enumerate(Site().work(initial={"w": np.zeros(2)})):
     pathlib.Path(f"file{len(list(pathlib.Path().glob('file*')))}").touch()
     loss = 1 / (count + len(list(pathlib.Path().glob("file*"))))
     work.submit(work.weights, samples=2000, metrics={"loss": loss}, epsilon=EPSILON)

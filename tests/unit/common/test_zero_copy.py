@@ -9,7 +9,6 @@ from appliance.common.zero_copy import encode_parts
 from appliance.protocol.messages import (
     EnvelopeMessage,
     MeshMessage,
-    ModelReply,
     RelayedEnvelope,
     SignedStatement,
     Update,
@@ -24,7 +23,7 @@ DIGEST: Digest = "sha256:" + "0" * 64
 
 @pytest.mark.slow
 @given(mesh | to_leader | to_participant)
-def test_joined_parts_equal_plain_encoding(message: MeshMessage | Update | ModelReply) -> None:
+def test_joined_parts_equal_plain_encoding(message: MeshMessage | Update) -> None:
     assert b"".join(encode_parts(message)) == encode(message)
 
 
@@ -36,7 +35,6 @@ def test_large_field_is_separate_part_and_not_copied(length: int) -> None:
         EnvelopeMessage(large),
         RelayedEnvelope(large),
         SignedStatement(b"payload", b"certificate", b"signature", large),
-        ModelReply(DIGEST, large),
         update,
     ):
         head, rest = encode_parts(message)

@@ -6,10 +6,8 @@ from msgspec.structs import replace
 
 from appliance.consent.approvals import VariantApproval
 from appliance.consent.variant_rules import compare_settings
-from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import required_features
 
 DIGEST = "sha256:" + "a" * 64
 OTHER_DIGEST = "sha256:" + "b" * 64
@@ -92,9 +90,6 @@ def test_script_has_no_variants_without_a_list_or_with_epsilon():
     assert compare_settings(private, private, ALLOWED).errors
 
 
-def test_allowed_arguments_are_stored_only_if_used_and_need_protocol_7():
+def test_allowed_arguments_are_stored_only_if_used():
     plain = VariantApproval(study=Study(name="a"), proposer="a", started_at=1.0, initial_model=None, count=1)
     assert set(msgspec.to_builtins(plain)) == {"study", "proposer", "started_at", "initial_model", "count"}
-
-    decision = SetApproval("a", DIGEST, approves=True, variants=1, allowed_arguments=ALLOWED)
-    assert max(required_features(decision).values()) == 7

@@ -1,10 +1,10 @@
-"""Only an approval of release 0.4 or earlier exempts a study from another name's privacy budget."""
+"""A stored approval tells whether it is of release 0.4 or earlier."""
 
 from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 
 
-def test_approving_neither_creates_nor_ends_the_exemption(tmp_path):
+def test_approving_again_keeps_the_format_of_the_stored_approval(tmp_path):
     approvals = Approvals(tmp_path, "ask")
     study = Study("loans")
     assert not Approvals(tmp_path, "all").predates_shared_budgets(study)

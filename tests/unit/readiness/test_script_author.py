@@ -23,7 +23,7 @@ SCRIPT = """\
 import numpy as np
 from p2pfl_node import Site
 
-for work in Site().work(first={"w": np.ones(4, "float32"), "bn.running_mean": np.zeros(1, "float32")}):
+for work in Site().work(initial={"w": np.ones(4, "float32"), "bn.running_mean": np.zeros(1, "float32")}):
     model = dict(work.weights)
     metrics = {"loss": float(model["w"] @ model["w"])}
     if work.epochs:

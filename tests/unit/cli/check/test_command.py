@@ -8,14 +8,11 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from appliance.cli.main import main
-from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.config import load
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.membership.member_config import edit_document
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.readiness.start import StartCheck
 from appliance.sdk.views.models import EvaluationView
 from appliance.study_setup.study_file import render_study
 from appliance.task_types.tabular_options import parse_options
@@ -121,13 +118,6 @@ async def test_study_is_checked_against_those_of_the_running_node(config, fake, 
         result = await asyncio.to_thread(check, config, study)
     assert result.exit_code == bool(refusal), result.output
     assert refusal in result.stderr
-
-
-def test_key_of_a_later_protocol_is_refused(config):
-    study = replace(STUDY, task=replace(STUDY.task, options=OPTIONS | {"split": {"group": "id"}}))
-    StartCheck(load(config), [*"abc"]).validate_study(study)
-    with pytest.raises(OperatorError, match="member finalize"):
-        StartCheck(load(config), [*"abc"], protocol=1).validate_study(study)
 
 
 async def test_describe_check_and_predict_print_the_same_warnings(config, fake, tmp_path):

@@ -9,7 +9,6 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from appliance.cli.main import main
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.protocol.settings import Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
@@ -25,7 +24,7 @@ OTHER = replace(REVIEWED, training=Training(seed=46011104), privacy=Privacy("sea
 
 def serve(monkeypatch, study):
     found = details(study)
-    found = replace(found, view=replace(found.view, sites={"node0": SiteView("missing", ABSENCE_TEXTS["approval"])}))
+    found = replace(found, view=replace(found.view, sites={"node0": SiteView.missing("approval")}))
     monkeypatch.setattr(NodeApi, "studies", lambda _, **__: [found])
 
 

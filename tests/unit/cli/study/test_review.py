@@ -23,7 +23,6 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Privacy, StudiesSettings, TaskSettings
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import APPROVAL_TERMS_VERSION
 from appliance.sdk import approval
 from appliance.sdk.approval import refuse
 from appliance.sdk.views.review import StudyReview
@@ -91,7 +90,6 @@ async def test_variants_of_a_study_that_finished_without_this_site_leave_no_appr
     study = Study("loans", privacy=Privacy(sites=("node0", "node1", "node2")))
     finished = details(study)
     site.node.details = [replace(finished, view=replace(finished.view, state="finished"), refused_by=["node0"])]
-    site.node.state = replace(site.node.state, protocol=APPROVAL_TERMS_VERSION)
 
     assert "finished" in (await site.study("approve", "loans", "--variants", "2", status=1)).stderr
     assert not site.approvals.is_approved_by_operator(study)

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.node.api.metrics import render_metrics
 from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.guarantee import AS_REPORTED, Guarantee
@@ -48,8 +47,8 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
     evaluation = EvaluationView(5, Metrics(0.75, 0.5, 300, auroc=0.875, own={"error in euros": 12.5}))
     sites = {
         "node0": SiteView("finished"),
-        "node1": SiteView("missing", STUDY_REFUSED_TEXT),
-        "node2": SiteView("missing", "its disk is full"),
+        "node1": SiteView.missing("refused"),
+        "node2": SiteView.missing("disk"),
     }
     faults = ["certificate: it ends in 9 days", "state: a: b"]
     guarantee = Guarantee("private", 2.5, 1e-5, AS_REPORTED)

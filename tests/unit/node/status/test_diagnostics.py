@@ -10,6 +10,7 @@ from appliance.common.errors import DiskFullError, StateError
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic
 from appliance.common.problems import faults
+from appliance.common.routes import Failure, Route
 from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.sdk.views.models import EvaluationView, LocalEvaluationView, QualityView
@@ -158,7 +159,7 @@ def test_joining_node_with_wrong_member_list_gets_config_remedy() -> None:
 
 
 def test_local_fault_is_not_duplicated_as_absence() -> None:
-    sites = {**dict.fromkeys(NODES, SiteView("finished")), "node0": SiteView("missing", ABSENCE_TEXTS["task"])}
+    sites = {**dict.fromkeys(NODES, SiteView("finished")), "node0": SiteView.missing("task")}
     status = healthy(sites=sites, faults=[error_fault("training", "no column income")])
     assert _kinds(status) == ["fault-training"]
     assert status.nodes["node0"].text == "is missing: its task failed"
@@ -199,16 +200,16 @@ def test_quality_shows_f1_to_expose_majority_class_model() -> None:
 
 
 def test_connection_errors_and_relay_dependencies_are_reported() -> None:
-    ways = {
-        "node1": "direct",
-        "node2": "through node1",
-        "node3": "connection refused",
-        "node4": "through node1 and node5",
-        "node5": "direct",
+    routes = {
+        "node1": Route(kind="direct"),
+        "node2": Route(kind="relayed", relays=("node1",)),
+        "node3": Route(kind="none", failure=Failure("connection refused")),
+        "node4": Route(kind="relayed", relays=("node1", "node5")),
+        "node5": Route(kind="direct"),
     }
-    network = replace(healthy().network, ways=ways)
-    peers = dict.fromkeys(ways, "up") | {"node3": "down"}
-    sites = {**healthy().sites, "node3": SiteView("missing", ABSENCE_TEXTS["down"])}
+    network = replace(healthy().network, routes=routes)
+    peers = dict.fromkeys(routes, "up") | {"node3": "down"}
+    sites = {**healthy().sites, "node3": SiteView.missing("down")}
     by_kind = {each.kind: each for each in healthy(network=network, peers=peers, sites=sites).problems}
     assert by_kind["site-down"].todo.startswith("node0 cannot reach it: connection refused. Start node3.")
     assert by_kind["one-way"].what == "node0 and node2 reach each other only through node1."
@@ -362,12 +363,12 @@ def test_node_unreachable_only_from_leader_is_not_reported_as_down() -> None:
 
 @pytest.mark.parametrize("leader", ["node0", None])
 def test_node_that_just_reconnected_is_not_reported_as_network_problem(leader: str | None) -> None:
-    sites = {**healthy().sites, "node4": SiteView("missing", ABSENCE_TEXTS["down"])}
+    sites = {**healthy().sites, "node4": SiteView.missing("down")}
     assert [problem for problem in healthy(sites=sites, leader=leader).problems if problem.node == "node4"] == []
 
 
 def test_node_down_with_full_disk_is_reported_as_disk_problem() -> None:
-    sites = {**healthy().sites, "node4": SiteView("missing", ABSENCE_TEXTS["disk"])}
+    sites = {**healthy().sites, "node4": SiteView.missing("disk")}
     [problem] = healthy(sites=sites, peers={**dict.fromkeys(NODES[1:], "up"), "node4": "down"}).problems
     assert (problem.kind, problem.what) == ("site-disk", "node4 is missing: its disk is full.")
 

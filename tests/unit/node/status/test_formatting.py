@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, STUDY_REFUSED_TEXT
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import SiteView, StudyView
@@ -76,8 +75,8 @@ def test_evaluation_only_study_waits_for_all_sites_that_have_not_refused() -> No
     sites = {
         "node0": SiteView("finished"),
         "node1": SiteView("training"),
-        "node2": SiteView("missing", ABSENCE_TEXTS["down"]),
-        "node3": SiteView("missing", STUDY_REFUSED_TEXT),
+        "node2": SiteView.missing("down"),
+        "node3": SiteView.missing("refused"),
     }
     status = healthy(studies=[replace(study(is_ending=True), only_judges=True, sites=sites)])
     assert status.underway == "1 of 3 have evaluated the model, not yet node1 and node2."

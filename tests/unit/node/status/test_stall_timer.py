@@ -2,7 +2,6 @@
 
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import Monotonic
 from appliance.node.status.stall_detection import StallTimer, is_leader_stalled
 from appliance.protocol.settings import Rounds
@@ -17,7 +16,7 @@ WORKING = healthy(studies=[replace(study(), needs=3)])
 
 def outside_hours(count: int) -> Status:
     """Return the status of a cluster with ``count`` sites outside their training hours."""
-    sites = {**WORKING.sites, **dict.fromkeys(NODES[:count], SiteView("missing", ABSENCE_TEXTS["hours"]))}
+    sites = {**WORKING.sites, **dict.fromkeys(NODES[:count], SiteView.missing("hours"))}
     return healthy(sites=sites, studies=WORKING.studies)
 
 

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
@@ -188,7 +187,7 @@ def test_study_without_model_stalls_with_unknown_cause() -> None:
 
 
 def test_cohort_member_outside_training_hours_is_no_problem() -> None:
-    sites = {**healthy().sites, "node1": SiteView("missing", ABSENCE_TEXTS["hours"])}
+    sites = {**healthy().sites, "node1": SiteView.missing("hours")}
     status = healthy(sites=sites, studies=[study(needs=3, cohort=list(NODES))])
     assert (stalls(status), status.problems, spare_sites(status)) == ({}, [], -1)
 

@@ -66,8 +66,10 @@ changes = st.one_of(
             _status_change(is_member=False),
             _status_change(protocol=1),
             _status_change(voters=list(NODES[:2])),
-            _status_change(faults=["data: the study digits has a constant column: check it"]),
-            _status_change(faults=["this node's certificate: it expires soon"]),
+            _status_change(faults=["data: the study digits has a constant column: check it"], fault_areas=["data"]),
+            _status_change(
+                faults=["this node's certificate: it expires soon"], fault_areas=["this node's certificate"]
+            ),
             _status_change(certificate=CertificateView(0.0, 1.0, 0.0)),
         ]
     ),
