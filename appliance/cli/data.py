@@ -99,7 +99,9 @@ def _select_table(config: Config, file: Path, name: str | None) -> Data:
     """Return the named table or, without a name, the site's only table. Raises OperatorError."""
     tables = {key: dataset for key, dataset in config.data.items() if dataset.source == "table"}
     if not tables:
-        raise OperatorError(f'this site has no table; add one to {file}: [data.NAME], source = "table", path = ...')
+        raise OperatorError(
+            "this site has no table", remedy=f'add one to {file}: [data.NAME], source = "table", path = ...'
+        )
 
     available = ", ".join(sorted(tables))
     if name is None:
@@ -126,7 +128,7 @@ def statistics(file: Path, study: str | None) -> None:
     api = NodeApi(load(file).state)
     lineage = api.lineage(study)
     if not lineage:
-        raise OperatorError("there is no model yet; see p2pfl-node study list")
+        raise OperatorError("there is no model yet", remedy="see p2pfl-node study list")
 
     latest = lineage[-1]
     pooled = read_statistics(api.model(latest))
@@ -138,7 +140,9 @@ def statistics(file: Path, study: str | None) -> None:
     if pooled is None or not has_numeric_columns:
         raise OperatorError(f"the study {latest.study} does not use a table with numeric columns")
     if not pooled.any():
-        raise OperatorError(f"the statistics round of the study {latest.study} has not finished; try again soon")
+        raise OperatorError(
+            f"the statistics round of the study {latest.study} has not finished", remedy="try again soon"
+        )
 
     headings = ("count", "missing", "mean", "std")
     columns = table("column", *headings, right=headings)

@@ -62,7 +62,7 @@ def list_datasets(file: Path, name: str | None, *, as_json: bool) -> None:
 
     if name is not None:
         if name not in names:
-            raise OperatorError(f"no description of {name} is known; see p2pfl-node data list")
+            raise OperatorError(f"no description of {name} is known", remedy="see p2pfl-node data list")
     elif names:
         click.echo(f"To compare the columns: p2pfl-node data list NAME{config_argument()}")
     else:

@@ -42,7 +42,7 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
     if not decode_tables(evidence["result"].encode()):
         raise OperatorError("the analysis has ended without a table, so there is nothing to recompute")
     if "totals" not in evidence:
-        raise OperatorError("the file has no totals; ask a member to export it with --totals")
+        raise OperatorError("the file has no totals", remedy="ask a member to export it with --totals")
     if not task_type(task).declares_totals:
         _require_supplied(task, code_dir)
 
@@ -55,7 +55,9 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
 
     result = run_job(job, site, digest=digest)
     if result != evidence["result"].encode():
-        raise OperatorError("the totals give another result than the signed one; use the release that the sites ran")
+        raise OperatorError(
+            "the totals give another result than the signed one", remedy="use the release that the sites ran"
+        )
     click.echo("recomputed: the totals give exactly the signed result\n")
     print_tables(decode_tables(result), sites=())
 
@@ -67,8 +69,8 @@ def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:
     """
     if code_dir is None:
         raise OperatorError(
-            f"the analysis is the plug-in {escape_unprintable(task.name)}, and recomputing runs its code; "
-            "review that code, and give its directory with --code"
+            f"the analysis is the plug-in {escape_unprintable(task.name)}, and recomputing runs its code",
+            remedy="review that code, and give its directory with --code",
         )
     if task.bundle:
         return  # it runs only from its own files

@@ -191,8 +191,8 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
     name = get_node_name(certificate) or ""
     if not renew and ca_store.valid_certificates(name, datetime.now(UTC)):
         raise OperatorError(
-            f"{request}: {name} has a valid certificate, and the holder of another one could impersonate {name}; "
-            f"if this request really comes from {name}, add --renew"
+            f"{request}: {name} has a valid certificate, and the holder of another one could impersonate {name}",
+            remedy=f"if this request really comes from {name}, add --renew",
         )
 
     ca_store.record(certificate)
@@ -399,7 +399,7 @@ def _format_validity(certificate: x509.Certificate) -> str:
 def _require_absent(*files: Path) -> None:
     for file in files:
         if file.exists():
-            raise OperatorError(f"{file}: already exists and is never overwritten; move it away first")
+            raise OperatorError(f"{file}: already exists and is never overwritten", remedy="move it away first")
 
 
 def _make_directory(folder: Path) -> None:

@@ -36,10 +36,10 @@ def prepare_directory(directory: Path) -> None:
         is_empty = not any(directory.iterdir())
 
     if not is_empty:
-        raise OperatorError(f"--out: {directory} is not empty; remove it, or name a new directory")
+        raise OperatorError(f"--out: {directory} is not empty", remedy="remove it, or name a new directory")
     is_shared = status.st_uid != 0 or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     if os.geteuid() == 0 and is_shared:
-        raise OperatorError(f"--out: other users than root can write to {directory}; name a new directory")
+        raise OperatorError(f"--out: other users than root can write to {directory}", remedy="name a new directory")
 
 
 def write_directory(directory: Path, kept: KeptResults, results: bytes, site_names: Mapping[str, str]) -> None:

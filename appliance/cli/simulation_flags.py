@@ -28,7 +28,7 @@ def _reject_flags(parameters: Sequence[str], reason: str) -> None:
         if option.name is None:
             continue
         if option.name in parameters and is_given(option.name):
-            raise OperatorError(f"{option.opts[0]} {reason}; remove it")
+            raise OperatorError(f"{option.opts[0]} {reason}", remedy="remove it")
 
 
 def validate_encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
@@ -92,7 +92,7 @@ def validate_task_flags(study: Study, strategies: Sequence[StrategyName]) -> Non
     if not study.kind.has_model:
         _reject_flags(["alpha", "rounds", "strategies"], "has no effect on an analysis")
     if study.kind.sums_histograms and any(strategy != "mean" for strategy in strategies):
-        raise OperatorError("trees need the mean of the sites' histograms; remove --strategy")
+        raise OperatorError("trees need the mean of the sites' histograms", remedy="remove --strategy")
 
 
 def validate_config_flags(files: int, sites: int) -> None:
@@ -108,7 +108,8 @@ def validate_data_flags(study: Study, data: Sources, sites: int) -> None:
     if directories := plain_directories(data):
         if study.task.is_built_in:
             raise OperatorError(
-                f"the task {study.task.name} can't read a plain directory; give mnist:PATH, table:FILE or images:DIR"
+                f"the task {study.task.name} can't read a plain directory",
+                remedy="give mnist:PATH, table:FILE or images:DIR",
             )
         if len(directories) == len(data):
             _validate_site_paths(directories, sites)
@@ -118,14 +119,19 @@ def validate_data_flags(study: Study, data: Sources, sites: int) -> None:
         source = task_type(study.task).source
         if source in ("table", "images") and not is_given("data"):
             raise OperatorError(
-                f"the task {study.task.name} needs data; add --data {source}:PATH, or --config with each site's "
-                "node.toml (P2PFL_CONFIG selects no data)"
+                f"the task {study.task.name} needs data",
+                remedy=f"add --data {source}:PATH, or --config with each site's node.toml (P2PFL_CONFIG selects no "
+                "data)",
             )
         return
 
     if any(source != "table" for source, _ in data):
-        raise OperatorError("an analysis needs tables; add --data table:FILE, once, or once for each site, or --config")
+        raise OperatorError(
+            "an analysis needs tables", remedy="add --data table:FILE, once, or once for each site, or --config"
+        )
     if len(set(data)) < len(data):
         raise OperatorError("--data names the same table twice, so its rows would count twice")
     if is_given("sites") and len(data) not in {1, sites}:
-        raise OperatorError(f"--sites has no effect with {len(data)} tables, each of which is one site; remove it")
+        raise OperatorError(
+            f"--sites has no effect with {len(data)} tables, each of which is one site", remedy="remove it"
+        )

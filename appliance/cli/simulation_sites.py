@@ -33,9 +33,13 @@ def sites_of_nodes(study: Study, nodes: Sequence[LocalSite]) -> SimulatedSites:
             installed = node.config.node
 
     if not configs:
-        raise OperatorError("privacy.sites: has no site of --config; give the node.toml of the sites that it names")
+        raise OperatorError(
+            "privacy.sites: has no site of --config", remedy="give the node.toml of the sites that it names"
+        )
     if not study.training_sites(configs):
-        raise OperatorError("rounds.validation_only: has every site of --config; add the node.toml of one that trains")
+        raise OperatorError(
+            "rounds.validation_only: has every site of --config", remedy="add the node.toml of one that trains"
+        )
     return SimulatedSites(names=list(configs), configs=list(configs.values()), installed=installed)
 
 

@@ -381,5 +381,6 @@ def resign(file: Path) -> None:
             return
         time.sleep(REFRESH_INTERVAL_S / 10)
     raise OperatorError(
-        f"no new leader within {RESIGN_TIMEOUT_S:.0f} s; check p2pfl-node status, and retry on {before.leader} itself"
+        f"no new leader within {RESIGN_TIMEOUT_S:.0f} s",
+        remedy=f"check p2pfl-node status, and retry on {before.leader} itself",
     )

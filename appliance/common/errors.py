@@ -260,5 +260,6 @@ def _format_remedy(fields: ErrorFields) -> str:
 
 
 def _join_clauses(first: str, second: str) -> str:
-    separator = " " if first.endswith(".") else "; "
+    are_sentences = first.endswith(".") and second[:1].isupper()  # a path may end with a full stop too
+    separator = " " if are_sentences else "; "
     return separator.join(filter(None, [first, second]))

@@ -67,4 +67,4 @@ def _require(name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError:
-        raise OperatorError(f"a DataFrame needs {name}; install it, or use files") from None
+        raise OperatorError(f"a DataFrame needs {name}", remedy="install it, or use files") from None

@@ -22,7 +22,9 @@ def select_tensors(
     selected = set[int]()
     for pattern in as_list(patterns):
         if not isinstance(pattern, str | type):
-            raise OperatorError(f"{argument} has a {type(pattern).__name__} object; give module types or names")
+            raise OperatorError(
+                f"{argument} has a {type(pattern).__name__} object", remedy="give module types or names"
+            )
 
         matches = {id(tensor) for name, tensor in tensors.items() if _matches(pattern, name, modules)}
         if not matches:

@@ -108,8 +108,8 @@ class Approvals:
         if not self.covers_study(study):
             name = study.name
             raise OperatorError(
-                f"this site has not approved the study {name}; review it (p2pfl-node study show {name}), then "
-                f"p2pfl-node study approve {name}"
+                f"this site has not approved the study {name}",
+                remedy=f"review it (p2pfl-node study show {name}), then p2pfl-node study approve {name}",
             )
 
     def add(self, study: Study, approved_by: str, note: str = "") -> None:
@@ -138,7 +138,7 @@ class Approvals:
             approval = _variants_decoder.decode(content)
             if approval.study.digest == study:
                 return approval
-        raise OperatorError(f"{path} is damaged; approve the variants again")
+        raise OperatorError(f"{path} is damaged", remedy="approve the variants again")
 
     def remove_variants(self, name: str) -> int:
         """Revoke the approvals of variants of all studies with this name, and count them. Raises OperatorError."""

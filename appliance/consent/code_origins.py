@@ -88,7 +88,7 @@ def read_origins(state: Path) -> list[CodeOrigin]:
     try:
         return _decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise CorruptOriginsError(f"{path} is corrupt; restart the node, which writes it again") from None
+        raise CorruptOriginsError(f"{path} is corrupt", remedy="restart the node, which writes it again") from None
 
 
 def write_origins(state: Path, origins: Sequence[CodeOrigin]) -> None:

@@ -153,7 +153,9 @@ class Publications:
         except OSError as error:
             raise OperatorError(f"{path} can't be read: {error.strerror}") from None
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise OperatorError(f"{path} is damaged; remove it with p2pfl-node data withdraw {name}") from None
+            raise OperatorError(
+                f"{path} is damaged", remedy=f"remove it with p2pfl-node data withdraw {name}"
+            ) from None
 
     def require_write_access(self) -> None:
         directory = self._directory if self._directory.exists() else self._directory.parent
@@ -176,7 +178,9 @@ class Publications:
         try:
             decode_descriptions(content)
         except RemoteError as error:
-            raise OperatorError(f"peers would reject the description ({error.reason}); use --exclude") from None
+            raise OperatorError(
+                f"peers would reject the description ({error.reason})", remedy="use --exclude"
+            ) from None
 
     def add(self, name: DataName, publication: Publication) -> None:
         with self._translate_os_errors():

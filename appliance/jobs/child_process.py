@@ -45,7 +45,9 @@ def child_worker(
         except OSError as error:
             raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
         except subprocess.SubprocessError:
-            raise OperatorError("root can't leave the network here; run this command as the trainer's user") from None
+            raise OperatorError(
+                "root can't leave the network here", remedy="run this command as the trainer's user"
+            ) from None
 
         with process:
             try:

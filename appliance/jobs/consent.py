@@ -40,7 +40,7 @@ def require_consent(code: Code, site: LocalSite, digest: str, terminal: Terminal
 
     if not origins:
         if code.is_from_node:
-            raise ConsentError("the node no longer lists this study; see p2pfl-node study list")
+            raise ConsentError("the node no longer lists this study", remedy="see p2pfl-node study list")
         return False  # no study of the cluster has this code, so it is the user's own draft
 
     if any(_is_allowed(origin, code, site) for origin in origins):
@@ -58,8 +58,8 @@ def _require_not_refused(origin: CodeOrigin, config_argument: str) -> None:
     """Raise ConsentError if this site has refused a study that the node still lists."""
     if origin.is_refused and origin.is_listed:
         raise ConsentError(
-            f"this command runs the code of the study {origin.name}, which this site has refused; to reverse that, "
-            f"review it (p2pfl-node study show {origin.name}{config_argument}) and approve it"
+            f"this command runs the code of the study {origin.name}, which this site has refused",
+            remedy=f"to reverse that, review it (p2pfl-node study show {origin.name}{config_argument}) and approve it",
         )
 
 

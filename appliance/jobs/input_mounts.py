@@ -86,7 +86,7 @@ class InputMounts:
                 continue
             passed = Path(os.path.normpath(part.parent))
             if passed.is_symlink():
-                raise OperatorError(f"{path} has .. after a link; give it as {path.resolve()}")
+                raise OperatorError(f"{path} has .. after a link", remedy=f"give it as {path.resolve()}")
             self._provide_empty(passed)
         return Path(os.path.abspath(path))
 
@@ -235,7 +235,7 @@ class InputMounts:
             return
 
         if path.is_symlink() and any(source.samefile(parent) for parent in path.parents):
-            raise OperatorError(f"{path} is a link to a directory that contains it; remove the link")
+            raise OperatorError(f"{path} is a link to a directory that contains it", remedy="remove the link")
         self._make_directory(copy)
         for child in _children(path, is_code=is_code):
             self._copy(child, copy / child.name, is_code=is_code)

@@ -52,5 +52,5 @@ class RecomputeJob(Job[bytes], frozen=True):
                 return recompute(analyses[0], task.options, transcript)
             except (OperatorError, RemoteError) as error:
                 raise OperatorError(
-                    f"the result can't be recomputed: {error}; use the release that the sites ran"
+                    f"the result can't be recomputed: {error}", remedy="use the release that the sites ran"
                 ) from None

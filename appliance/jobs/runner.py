@@ -67,7 +67,7 @@ def execute_job(
             with _open_output(job.output) as output:
                 return worker.execute(job, caller, output, caller.print_line)
     except MemoryError:
-        raise OperatorError("out of memory; use less data, or a machine with more memory") from None
+        raise OperatorError("out of memory", remedy="use less data, or a machine with more memory") from None
     except OperatorError as error:
         print_traceback(error)
         raise _add_remedy(error, job, site) from None

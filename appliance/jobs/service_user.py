@@ -23,7 +23,8 @@ def find_service_user(name: str) -> pwd.struct_passwd:
         return pwd.getpwnam(name)
     except KeyError:
         raise OperatorError(
-            f"this machine has no user {name}; install the packages, or run this as the node's user instead of root"
+            f"this machine has no user {name}",
+            remedy="install the packages, or run this as the node's user instead of root",
         ) from None
 
 

@@ -114,7 +114,7 @@ def _find_locations(directory: Path) -> Iterator[_Location]:
 def _require_removable(path: str, locations: dict[str, _Location]) -> _Location:
     location = locations.get(path)
     if location is None:
-        raise OperatorError(f"--remove: {path} is neither a workspace nor a cache; see p2pfl-node study files")
+        raise OperatorError(f"--remove: {path} is neither a workspace nor a cache", remedy="see p2pfl-node study files")
     if is_workspace_in_use(location.root / SCRATCH_DIR, Path(path)):
         raise OperatorError(f"--remove: a study's code is running in {path}; pause the study, or wait until it ends")
     return location

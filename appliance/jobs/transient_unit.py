@@ -192,7 +192,7 @@ def _quote(path: Path) -> str:
     """Return a path as a quoted value of a unit file."""
     text = str(path)
     if not text.isprintable():
-        raise OperatorError(f"{path}: systemd can't mount a path with such characters; rename it")
+        raise OperatorError(f"{path}: systemd can't mount a path with such characters", remedy="rename it")
 
     for character in ("\\", '"'):
         text = text.replace(character, f"\\{character}")

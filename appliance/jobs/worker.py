@@ -102,8 +102,8 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
         request = messages.receive(reader, messages.Request)
         if request.version != __version__:
             raise OperatorError(
-                f"this command is of release {request.version}, and the trainer of {__version__}; "
-                "use /usr/bin/p2pfl-node"
+                f"this command is of release {request.version}, and the trainer of {__version__}",
+                remedy="use /usr/bin/p2pfl-node",
             )
         if request.needs_sandbox and not has_sandbox():
             raise OperatorError(f"systemd has not applied the trainer's sandbox, so nothing was run. {SANDBOX_ADVICE}")

@@ -131,7 +131,7 @@ class NodeApi:
         for details in self.studies(archived=archived, proposed=True, name=name):
             if details.view.name == name:
                 return details
-        raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
+        raise OperatorError(f"there is no study {name}", remedy="see p2pfl-node study list")
 
     def lineage_entry(self, version: Version | str, study: StudyName | None = None) -> LineageEntry:
         """Return the lineage entry of a version, ``best`` or ``latest``. Raises OperatorError if there is none."""
@@ -144,7 +144,7 @@ class NodeApi:
         for entry in self.lineage(study):
             if entry.version == version:
                 return entry
-        raise OperatorError(f"version {version} is not in the lineage; see p2pfl-node model list")
+        raise OperatorError(f"version {version} is not in the lineage", remedy="see p2pfl-node model list")
 
     def model(self, entry: LineageEntry) -> bytes:
         """Return the safetensors bytes of a committed model. Raises OperatorError if they don't match its digest."""
@@ -165,7 +165,9 @@ class NodeApi:
                 raise ConnectionError("it has sent only a part of the model")
 
         if f"sha256:{hasher.hexdigest()}" != entry.digest:
-            raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
+            raise OperatorError(
+                f"the model from the node does not match version {entry.version}", remedy="see the node's log"
+            )
 
     def summary(self, study: StudyName) -> ResultSummary:
         """Return the summary of the result of a study's best model. Raises OperatorError for an analysis."""
@@ -197,7 +199,7 @@ class NodeApi:
                 while chunk := response.read(_CHUNK_BYTES):
                     yield chunk
             except http.client.IncompleteRead:
-                raise OperatorError("the node did not send all of the evidence; see its log") from None
+                raise OperatorError("the node did not send all of the evidence", remedy="see its log") from None
 
     def bundle(self, digest: Digest) -> Bundle:
         """Return the code with this value of ``task.bundle``, verified. Raises OperatorError."""

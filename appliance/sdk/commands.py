@@ -73,7 +73,7 @@ def _find_program(config: Path) -> list[str]:
 
     program = shutil.which("p2pfl-node")
     if program is None:
-        raise OperatorError("this method needs the command p2pfl-node; add its directory to PATH")
+        raise OperatorError("this method needs the command p2pfl-node", remedy="add its directory to PATH")
     return [program]
 
 

@@ -14,7 +14,9 @@ VERSION_ALIASES: tuple[str, ...] = get_args(VersionAlias)
 def default_study(lineage: list[LineageEntry]) -> StudyName:
     """Return the study of the default lineage: the most recently trained study. Raises OperatorError."""
     if not lineage:
-        raise OperatorError("no study has trained yet, or the last one to train was deleted; see p2pfl-node study list")
+        raise OperatorError(
+            "no study has trained yet, or the last one to train was deleted", remedy="see p2pfl-node study list"
+        )
     return lineage[-1].study
 
 
@@ -22,15 +24,15 @@ def require_training(study: StudyView) -> None:
     """Raise OperatorError if a study is an analysis."""
     if study.is_analysis:
         raise OperatorError(
-            f"the study {study.name} is an analysis, which has no models or metrics; see p2pfl-node study result "
-            f"{study.name}"
+            f"the study {study.name} is an analysis, which has no models or metrics",
+            remedy=f"see p2pfl-node study result {study.name}",
         )
 
 
 def resolve_alias(alias: str, study: StudyView) -> Version:
     """Return the version of a study's best or latest model. Raises OperatorError if it has none."""
     if alias not in VERSION_ALIASES:
-        raise OperatorError(f"{alias!r} is not a version; use an integer, best or latest")
+        raise OperatorError(f"{alias!r} is not a version", remedy="use an integer, best or latest")
     require_training(study)
     if study.model is None:
         raise OperatorError(f"the study {study.name} has no model yet: it {study.text}")
@@ -42,13 +44,14 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
 
     if study.state == "finished":
         cause = "training changed no weight" if study.has_unchanged_weights else "no trained model was evaluated"
-        raise OperatorError(f"the study {study.name} has no best model: {cause}; use latest")
+        raise OperatorError(f"the study {study.name} has no best model: {cause}", remedy="use latest")
     if study.state == "paused":
         remedy = study.command
     else:
         remedy = f"p2pfl-node study wait {study.name}"
     raise OperatorError(
-        f"the study {study.name} has no best model yet: no trained model was evaluated; use latest, or run {remedy}"
+        f"the study {study.name} has no best model yet: no trained model was evaluated",
+        remedy=f"use latest, or run {remedy}",
     )
 
 

@@ -156,9 +156,9 @@ def require_space(directory: Path, size: int) -> None:
         needed = format_size(size + RESERVED_BYTES)
         lacking = format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
-            f"can't write in {directory}: the disk is full ({needed} needed, {lacking} more than is free); "
-            "free some space (see p2pfl-node study files), or retain fewer models (models.keep, models.hourly, "
-            "models.daily)"
+            f"can't write in {directory}: the disk is full ({needed} needed, {lacking} more than is free)",
+            remedy="free some space (see p2pfl-node study files), or retain fewer models (models.keep, models.hourly, "
+            "models.daily)",
         )
 
 
@@ -234,8 +234,8 @@ def swap_directories(directory: Path, other: Path) -> None:
     code = ctypes.get_errno()
     if code in (errno.EINVAL, errno.ENOSYS):
         raise StateError(
-            f"can't replace {directory} atomically: its file system (NFS, for example) does not support that; copy "
-            f"{directory.parent} to a local disk, and retry there"
+            f"can't replace {directory} atomically: its file system (NFS, for example) does not support that",
+            remedy=f"copy {directory.parent} to a local disk, and retry there",
         )
     error = OSError(code, os.strerror(code))
     raise state_error("replace", directory, error)
@@ -267,7 +267,7 @@ def lock_directory(directory: Path) -> int:
     except BlockingIOError:
         os.close(fd)
         raise StateError(
-            f"{directory} is in use by another process; stop it, or give this node its own directory"
+            f"{directory} is in use by another process", remedy="stop it, or give this node its own directory"
         ) from None
     except OSError as error:
         os.close(fd)

@@ -48,7 +48,7 @@ def tcp_listener(key: str, host: str, port: int) -> socket.socket:
         else:
             reason = error.strerror or str(error)
         raise OperatorError(
-            f"{key}: can't listen on {host}:{port} ({reason}); stop what uses it or choose another port"
+            f"{key}: can't listen on {host}:{port} ({reason})", remedy="stop what uses it or choose another port"
         ) from None
 
 

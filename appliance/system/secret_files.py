@@ -29,9 +29,11 @@ def read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise OperatorError(f"{path}: is missing; create it with p2pfl-node init, or pki csr and pki issue") from None
+        raise OperatorError(
+            f"{path}: is missing", remedy="create it with p2pfl-node init, or pki csr and pki issue"
+        ) from None
     except OSError as error:
-        raise OperatorError(f"{path}: can't be read ({error.strerror}); check its owner and mode") from None
+        raise OperatorError(f"{path}: can't be read ({error.strerror})", remedy="check its owner and mode") from None
 
 
 SEED_BYTES = 32

@@ -131,8 +131,8 @@ def export(
     config = load(file)
     if own and not can_read_trainer_dir(config):
         raise OperatorError(
-            "--own needs this site's local model, which you can't read; run this command with sudo, or remove --own "
-            "to export the global model"
+            "--own needs this site's local model, which you can't read",
+            remedy="run this command with sudo, or remove --own to export the global model",
         )
     output = _Output.for_format(out, form, overwrite=force)
     check_overwrite(*output.model_files, output.metadata_file, force=force)
@@ -318,7 +318,7 @@ def _write_verified(path: Path, content: Buffer, *, overwrite: bool) -> Digest:
     write_atomically(path, hashed_chunks(), mode=0o644, overwrite=overwrite)
     with state_errors("read", path), path.open("rb") as file:
         if hashlib.file_digest(file, "sha256").digest() != hasher.digest():
-            raise OperatorError(f"{path} differs from what was written to it; check the disk")
+            raise OperatorError(f"{path} differs from what was written to it", remedy="check the disk")
     return f"sha256:{hasher.hexdigest()}"
 
 

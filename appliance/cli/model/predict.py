@@ -118,12 +118,14 @@ def predict(
     task = details.study.task
     if not task_type(task).supports_predict or not task.is_built_in:
         raise OperatorError(
-            f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
-            "instead"
+            f"the study {entry.study} does not use tabular data or the built-in task for images",
+            remedy="export its model instead",
         )
 
     if (frame_in or frame_out) and task_type(task).source == "images":
-        raise OperatorError(f"the study {entry.study} predicts images; pass their directory, and a file as out")
+        raise OperatorError(
+            f"the study {entry.study} predicts images", remedy="pass their directory, and a file as out"
+        )
 
     labels = LabelOptions.parse(label_parameters)
     labelled = None

@@ -77,4 +77,4 @@ def warn_of_restarted_selection(requested: Version | str, view: StudyView) -> No
 def check_overwrite(*paths: Path, force: bool) -> None:
     for path in paths:
         if path.exists() and not force:
-            raise OperatorError(f"{path} already exists; use --force to overwrite it")
+            raise OperatorError(f"{path} already exists", remedy="use --force to overwrite it")

@@ -54,7 +54,7 @@ def write_files(contents: Mapping[str, bytes], folder: Path, notes: Sequence[str
             (folder / name).write_bytes(content)
     except OSError as error:
         path = error.filename or folder
-        raise OperatorError(f"can't write {path}: {error.strerror}; choose another folder") from None
+        raise OperatorError(f"can't write {path}: {error.strerror}", remedy="choose another folder") from None
 
     lines = list(notes)
     stale = [name for name in optional if name not in contents and (folder / name).exists()]

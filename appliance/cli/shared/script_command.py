@@ -90,5 +90,5 @@ def locate_script(script: Path, bundle: Path | None) -> tuple[Path, str]:
     directory = script.parent if bundle is None else bundle
     name = os.path.relpath(script.parent.resolve() / script.name, directory.resolve())
     if ".." in Path(name).parts:
-        raise OperatorError(f"--bundle: {script} is not in {directory}; name a directory that contains it")
+        raise OperatorError(f"--bundle: {script} is not in {directory}", remedy="name a directory that contains it")
     return directory, name

@@ -55,7 +55,7 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
         if not has_changed(api, details):
             if warning := record_review(api, name, details):
                 click.echo(format_warning(warning), err=True)
-        raise OperatorError(f"the study {name} carries no code; see p2pfl-node study show {name}")
+        raise OperatorError(f"the study {name} carries no code", remedy=f"see p2pfl-node study show {name}")
 
     bundle = api.bundle(study.task.bundle)
     earlier = None if other is None else _comparison_base(api, other, details)

@@ -199,7 +199,7 @@ class CodeOptions:
 
         draft = inherit_bundle(draft, out, source, private)
         if self.exclude and not draft.excluded:
-            raise OperatorError("--from keeps a Flower app's recorded code; remove --exclude")
+            raise OperatorError("--from keeps a Flower app's recorded code", remedy="remove --exclude")
         return draft
 
     def attach_weights(self, draft: Draft, out: Path, code_dir: Path | None) -> Draft:

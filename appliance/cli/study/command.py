@@ -367,7 +367,7 @@ def delete(file: Path, name: str, *, yes: bool) -> None:
         return
 
     if "@" in name:
-        raise OperatorError(f"there is no archived study {name}; see p2pfl-node study list")
+        raise OperatorError(f"there is no archived study {name}", remedy="see p2pfl-node study list")
 
     is_consortium = api.members().record is not None
     note = ""

@@ -23,7 +23,7 @@ def _choose_dataset(datasets: Mapping[str, Data], study: str) -> str:
         return study
     if len(datasets) > 1:
         names = ", ".join(sorted(datasets))
-        raise OperatorError(f"this site has the datasets {names}; choose one with --data NAME")
+        raise OperatorError(f"this site has the datasets {names}", remedy="choose one with --data NAME")
     return next(iter(datasets))
 
 
@@ -45,7 +45,9 @@ def find_table(config: Config | None, study: str, given: str | None) -> tuple[st
         return given, tables[given]
     if given is None:
         if not tables:
-            raise OperatorError("no table was found; give --data FILE, or the --config of a node that has a table")
+            raise OperatorError(
+                "no table was found", remedy="give --data FILE, or the --config of a node that has a table"
+            )
         dataset = _choose_dataset(tables, study)
         return dataset, tables[dataset]
 

@@ -49,7 +49,7 @@ def files(file: Path, paths: tuple[str, ...], *, yes: bool) -> None:
 
     items = _run(site, remove=paths).items
     if items is None:
-        raise OperatorError("this user can't read the trainer's directory; run this command with sudo")
+        raise OperatorError("this user can't read the trainer's directory", remedy="run this command with sudo")
 
     if paths:
         for item in items:
@@ -119,10 +119,10 @@ def _print_items(site: LocalSite, items: Sequence["StoredItem"], study: str | No
     for item in items:
         click.echo(f"  {format_size(item.size):>7}  {item.kind:<12}  {escape_unprintable(item.path)}")
 
-    path = "PATH"
+    argument = "PATH"
     if study is not None and items[0].kind == "workspace":
-        path = format_command([items[0].path])
+        argument = format_command([items[0].path])
     sudo = "sudo " if site.is_installed else ""
     if any(item.kind == "cache" for item in items):
         click.echo("All studies share the caches, which may also hold models that you have put there.")
-    click.echo(f"To remove one: {sudo}p2pfl-node study files --remove {path}{config_argument()}")
+    click.echo(f"To remove one: {sudo}p2pfl-node study files --remove {argument}{config_argument()}")

@@ -127,7 +127,7 @@ def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:
     if not studies:
         all_studies = api.studies()
         if not all_studies:
-            raise OperatorError("no studies yet; start one with p2pfl-node study start FILE")
+            raise OperatorError("no studies yet", remedy="start one with p2pfl-node study start FILE")
         studies = [details for details in all_studies if not details.view.is_analysis]
         if not studies:
             require_training(all_studies[-1].view)  # raises, and names the latest analysis

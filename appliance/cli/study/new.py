@@ -387,7 +387,7 @@ def _output_path(name: str, source: Path | None, *, force: bool) -> Path:
 
     updates_source = source is not None and source.resolve() == out.resolve()
     if not updates_source:
-        raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
+        raise OperatorError(f"{out} exists", remedy="choose another name, or overwrite it with --force")
     return out
 
 

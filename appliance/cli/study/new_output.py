@@ -84,7 +84,9 @@ def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool)
     if draft.bundle is not None:
         task_type(study.task).validate_bundle(draft.bundle)
         if is_interactive and not click.confirm("Put these files into the study?", err=True):
-            raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
+            raise OperatorError(
+                "nothing was written", remedy="move the files that must stay at this site out of the directory"
+            )
         replaces = is_given("force") or out.exists()
         directory = write_copy(draft.bundle, draft.source, out, replaces=replaces, excluded=draft.excluded)
         click.echo(f"Copied the bundle to {directory}, which study start sends.")
@@ -212,7 +214,7 @@ def _require_no_other_code(code: Mapping[Path, str]) -> None:
     """Raise OperatorError if a template's code would overwrite a file with other content."""
     for path, text in code.items():
         if os.path.lexists(path) and not _has_content(path, text):
-            raise OperatorError(f"{path} exists; choose another name, or keep this code with --from or --task")
+            raise OperatorError(f"{path} exists", remedy="choose another name, or keep this code with --from or --task")
 
 
 def _has_content(path: Path, text: str) -> bool:

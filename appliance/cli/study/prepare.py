@@ -168,7 +168,9 @@ def _require_consent(target: _Target, approvals: Approvals, digest: str) -> None
     if approvals.is_refused(study.digest):
         if target.details is None:
             review = "you have reviewed the file and its code"
-        raise OperatorError(f"this site has refused the study {name}; to reverse that, approve it after {review}")
+        raise OperatorError(
+            f"this site has refused the study {name}", remedy=f"to reverse that, approve it after {review}"
+        )
 
     if digest:
         digits = digest.removeprefix("sha256:")
@@ -189,7 +191,8 @@ def _require_consent(target: _Target, approvals: Approvals, digest: str) -> None
             f"terminal, or add --digest {short_digest(study.digest)}"
         )
     raise OperatorError(
-        f"this site has not approved the study {name}; approve it, or add --digest, after its review: {review}"
+        f"this site has not approved the study {name}",
+        remedy=f"approve it, or add --digest, after its review: {review}",
     )
 
 

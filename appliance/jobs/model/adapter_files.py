@@ -39,7 +39,8 @@ def program_adapter(model: bytes, config_file: Path | None, own: bytes | None = 
         if not _is_peft_name(name):
             raise OperatorError(
                 f"the tensor {name} is not named as in a PEFT adapter, so the program did not submit "
-                "get_peft_model_state_dict(model); use --format safetensors"
+                "get_peft_model_state_dict(model)",
+                remedy="use --format safetensors",
             )
     return config, serialize_arrays(arrays, {"format": "pt"})
 

@@ -112,7 +112,7 @@ class Export:
         if self.script_model is not None:
             return self._export_script_model(self.script_model, adapter_config)
         if self.own and self._is_regression:
-            raise OperatorError("a regression has no personalized model; remove --own")
+            raise OperatorError("a regression has no personalized model", remedy="remove --own")
         if self.form in PROGRAM_FORMATS:
             return self._export_program()
         if self.own and not self._can_add_local_layers():
@@ -175,7 +175,9 @@ class Export:
 
     def _export_script_model(self, content: bytes, adapter_config: Path | None) -> Buffer | dict[str, bytes]:
         if self.form not in ("safetensors", "peft"):
-            raise OperatorError("a script's own model has only the formats safetensors and peft; remove --format")
+            raise OperatorError(
+                "a script's own model has only the formats safetensors and peft", remedy="remove --format"
+            )
 
         stored = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in read_tensors(content).items()}
         for tensor in read_network_layout(self.model):
@@ -192,7 +194,9 @@ class Export:
         columns = parse_options(self.study.task.options).columns
         forest = parse_forest(self.model_bytes)
         if forest.numeric_features != len(columns.numbers):
-            raise OperatorError("this version's trees are for other columns than the study's; use an earlier version")
+            raise OperatorError(
+                "this version's trees are for other columns than the study's", remedy="use an earlier version"
+            )
 
         verify_constraints(forest, self._monotone, columns.numbers)
         sentences = "; ".join(describe_constraints(self._monotone, columns))
@@ -231,15 +235,15 @@ class Export:
         description = read_description(self.model)
         if description is None:
             raise OperatorError(
-                "this model does not record its network's dtypes, as it has no description of its tensors; remove "
-                "--dtype network"
+                "this model does not record its network's dtypes, as it has no description of its tensors",
+                remedy="remove --dtype network",
             )
 
         converted = {}
         for tensor in description.tensors:
             if tensor.dtype not in SAFETENSORS_DTYPES:
                 raise OperatorError(
-                    f"the tensor {tensor.name} can't be written as {tensor.dtype}; remove --dtype network"
+                    f"the tensor {tensor.name} can't be written as {tensor.dtype}", remedy="remove --dtype network"
                 )
             converted[tensor.name] = to_network_dtype(tensor.name, tensors[tensor.name], tensor.dtype)
         return converted
@@ -277,7 +281,7 @@ class Export:
         assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
         forest = parse_forest(self.model_bytes)
         if not forest.finished_trees:
-            raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
+            raise OperatorError(f"version {self.entry.version} has no finished tree", remedy="export a later one")
         names = [*self._schema.numbers, *self._schema.categories]
         return to_lightgbm(forest, names, self.study.monotone_directions)
 

@@ -48,7 +48,9 @@ def _convert(name: str, dtype: str, values: Array) -> NDArray[Any]:
         is_infinite = np.isinf(converted)
 
     if np.isfinite(values[is_infinite]).any():
-        raise OperatorError(f"the tensor {name} has a value that is too large for {dtype}; remove --dtype network")
+        raise OperatorError(
+            f"the tensor {name} has a value that is too large for {dtype}", remedy="remove --dtype network"
+        )
     return converted
 
 

@@ -43,8 +43,8 @@ class ScriptModelJob(Job[bytes], frozen=True):
         own = OwnModel(directory, self.study)
         if own.is_pending:
             raise OperatorError(
-                f"this site's personal epochs of {name} are not done; see p2pfl-node study wait {name}, or remove "
-                "--own to export the global model"
+                f"this site's personal epochs of {name} are not done",
+                remedy=f"see p2pfl-node study wait {name}, or remove --own to export the global model",
             )
 
         store = LocalModelStore(directory)
@@ -55,7 +55,7 @@ class ScriptModelJob(Job[bytes], frozen=True):
             raise OperatorError(_NO_MODEL)
         content = store.get_model(record)
         if content is None:
-            raise OperatorError(f"this site's own model of {name} is missing or damaged; restore a backup")
+            raise OperatorError(f"this site's own model of {name} is missing or damaged", remedy="restore a backup")
         return content
 
 
@@ -69,5 +69,7 @@ def find_base(script_model: bytes, lineage: Sequence[LineageEntry], required: Li
     if not entries:  # the model is from an earlier start of the study
         raise OperatorError(_NO_MODEL)
     if required is not None:
-        raise OperatorError(f"this site's own model descends from version {entries[-1].version}; omit the version")
+        raise OperatorError(
+            f"this site's own model descends from version {entries[-1].version}", remedy="omit the version"
+        )
     return entries[-1]

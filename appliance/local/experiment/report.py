@@ -26,7 +26,9 @@ def create_output_dir(directory: Path) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise OperatorError(f"{directory}: can't be created ({error.strerror}); choose another with --out") from None
+        raise OperatorError(
+            f"{directory}: can't be created ({error.strerror})", remedy="choose another with --out"
+        ) from None
 
 
 def write(result: Result, directory: Path, environment: Mapping[str, Cell], now: datetime) -> list[Path]:
@@ -53,7 +55,9 @@ def write(result: Result, directory: Path, environment: Mapping[str, Cell], now:
         for file, content in contents.items():
             file.write_text(content, encoding="utf-8")
     except OSError as error:
-        raise OperatorError(f"{directory}: can't be written ({error.strerror}); choose another with --out") from None
+        raise OperatorError(
+            f"{directory}: can't be written ({error.strerror})", remedy="choose another with --out"
+        ) from None
     return [*contents, *plot_files]
 
 

@@ -122,7 +122,8 @@ class SimulatedLeader:
             site = self._group.labels[name]
             raise OperatorError(
                 f"{log.plan.name} can't reach its quorum of {log.updates_needed}, because the update of {site} is "
-                f"rejected: {reason}; see aggregation.most_samples"
+                f"rejected: {reason}",
+                remedy="see aggregation.most_samples",
             )
 
         model, metrics = sealed.finish()

@@ -108,7 +108,8 @@ class WorkerSite:
             return future.result()
         except loky.BrokenProcessPool:
             raise OperatorError(
-                "the process that trains has ended, perhaps for lack of memory; try p2pfl-node check, or fewer sites"
+                "the process that trains has ended, perhaps for lack of memory",
+                remedy="try p2pfl-node check, or fewer sites",
             ) from None
 
 

@@ -1,3 +1,4 @@
+import errno
 import pickle
 
 import pytest
@@ -9,6 +10,7 @@ from appliance.common.errors import (
     DiskFullError,
     NodeGoneError,
     OperatorError,
+    combine_errors,
     error_headers,
     parse_error_header,
     prepare_command,
@@ -22,6 +24,7 @@ from appliance.common.errors import (
         (OperatorError("a"), "a"),
         (OperatorError("a", remedy="b"), "a; b"),
         (OperatorError("A.", remedy="B."), "A. B."),
+        (OperatorError("a in .", remedy="b"), "a in .; b"),
         (DiskFullError("a", remedy="b", command=["rm", "c d"]), "a; b: rm 'c d'"),
         (OperatorError("a", remedy="b", command=["c"]).with_further_remedy("d"), "a; b: c; d"),
         (DiskFullError("a", remedy="b", command=["c"]).with_remedy("d").with_context("e"), "e: a; d"),
@@ -49,6 +52,28 @@ def test_pickled_error_keeps_its_fields(error_type):
     copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - as between the processes of a simulation
 
     assert (type(copy), copy.fields, str(copy)) == (error_type, error.fields, str(error))
+
+
+def test_error_keeps_the_errno_behind_it_through_wrapping():
+    def fail():
+        try:
+            raise PermissionError(errno.EACCES, "a")
+        except OSError:
+            raise OperatorError("b") from None
+
+    try:
+        fail()
+    except OperatorError as error:
+        wrapped = OperatorError(f"c: {error}")
+
+    assert wrapped.os_errno == errno.EACCES
+    assert OperatorError("d").os_errno is None
+
+
+def test_combined_error_ends_with_the_command():
+    combined = combine_errors([DiskFullError("a", remedy="b", command=["c"]), OperatorError("d", remedy="e")])
+
+    assert (type(combined), str(combined)) == (DiskFullError, "d; e; a; b: c")
 
 
 def test_http_header_carries_the_fields():

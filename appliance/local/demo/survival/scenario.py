@@ -74,7 +74,7 @@ def analyze_federated(directory: Path, hospitals: Sequence[Columns], report: _Re
         results = [NodeApi(node.config.state).result(study.name) for node in cluster.nodes]
 
     if not has_killed_leader:
-        raise OperatorError("the analysis ended before its leader could be killed; run the demo again")
+        raise OperatorError("the analysis ended before its leader could be killed", remedy="run the demo again")
     if len({result.digest for result in results}) > 1:
         raise OperatorError("the hospitals have different results")
     log(f"all {len(results)} hospitals have the same result, after {study.sums} sums")
