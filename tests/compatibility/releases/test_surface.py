@@ -17,7 +17,22 @@ from tests.compatibility.releases.surface import PYTHON, ROOT, fields, surface
 RECORD = Path(__file__).with_name("surface.json")
 OUTPUT_SECTIONS = {"answers"}
 """Sections that users read. All others are written by users or by the last release."""
-INTENDED_CHANGES = ()
+INTENDED_CHANGES = (
+    "given / node.toml / cluster.protocol:",
+    "answers / GET /v1/status / studies[].repeats_model:",
+    "answers / GET /v1/studies [] / view.repeats_model:",
+    "package / problems: model-repeated ",
+    *(
+        f"python / {module}.Task.{name}:"
+        for module in ("p2pfl_node", "appliance.trainer.task")
+        for name in ("largest_gradient", "parts", "right")
+    ),
+    *(f"python / {module}.Site.work:" for module in ("p2pfl_node", "appliance.site", "appliance.site.client")),
+    # Only protocol 1 sends these messages.
+    *(f"formats / mesh / <{tag}>" for tag in ("Masked", "ModelWanted", "Taken")),
+    "formats / envelope to the leader / <ModelRequest>",
+    "formats / envelope to a participant / <ModelReply>",
+)
 """The beginnings of the changes that the changelog names, or that concern nothing in the manual."""
 LOWER_BOUNDS, UPPER_BOUNDS = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
 

@@ -1,6 +1,7 @@
 """Regenerates messages.json after an intended protocol change (python -m tests.compatibility.vectors.make_messages)."""
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -15,7 +16,6 @@ from appliance.protocol.data_descriptions import (
 )
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
-    DirectModelRequest,
     EnvelopeMessage,
     Extension,
     ForwardedReply,
@@ -24,8 +24,6 @@ from appliance.protocol.messages import (
     LeaderStatement,
     MeshMessage,
     ModelProposal,
-    ModelReply,
-    ModelRequest,
     ModelStoredAck,
     NodeReport,
     Participation,
@@ -74,8 +72,6 @@ from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,
     MaskedRanges,
-    MaskedUpdate,
-    MaskedUpdateAck,
     Ranges,
     SeedShare,
     SelfMaskSeeds,
@@ -90,7 +86,6 @@ from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
-from appliance.protocol.versioning import FEATURE_VERSIONS, required_features
 
 FILE = Path(__file__).parent / "messages.json"
 DIGEST = "sha256:" + "ab" * 32
@@ -155,7 +150,6 @@ MESSAGES: dict[str, list[Message]] = {
         NodeReport("c", "0.4.0", 1.8e9, 1.9e9, certificate_days=32.0),
         NodeReport("c", "0.4.0", 1.8e9, 1.9e9, overlaps=(SiteOverlap("loans", 1.8e9, "unknown"),)),
         NodeReport("c", "0.5.0", 1.8e9, 1.9e9, readiness=(SiteReadiness("loans", 1.8e9, "missing-column"),)),
-        DirectModelRequest(digest=DIGEST, public_key=KEY),
         ResignRequest(term=3),
         *(ForwardedRequest(ID, request) for request in (*REQUESTS, SIGNED_REQUEST)),
         ForwardedReply(ID, "there is no study loans"),
@@ -170,8 +164,6 @@ MESSAGES: dict[str, list[Message]] = {
         SeedShare(SECRET, public_key=bytes(32), kem=bytes(1088), sealed=bytes(114)),
         SharesStored(term=3, round=7, roster=SECRET),
         SharesMissing(term=3, round=7, roster=SECRET, missing=("node4",)),
-        MaskedUpdate(SECRET, memoryview(b"numbers")),
-        MaskedUpdateAck(SECRET),
         SelfMaskSeeds(SECRET, b"sealed"),
         Revocations(b"list"),
         UpdateReady(term=3, round=7, report=REPORTS["node0"]),
@@ -236,12 +228,10 @@ MESSAGES: dict[str, list[Message]] = {
             encoding="int8",
             weights=memoryview(b"weights"),
         ),
-        ModelRequest(digest=DIGEST, reply_key=KEY, reply_secret=SECRET),
         UnmaskShares(SECRET, lock=bytes(32), shares=(bytes(98),), reply_secret=SECRET),
     ],
     "to participant": [
         Receipt(update_id=ID, accepted=True, reason="", round_key=bytes(32)),
-        ModelReply(digest=DIGEST, weights=memoryview(b"weights")),
     ],
     "entry": [
         CommittedChange(ID, "node1", 1.8e9, START),
@@ -267,14 +257,22 @@ MESSAGES: dict[str, list[Message]] = {
 
 
 def vector_name(message: Message) -> str:
-    """Return a message's wire tag, followed by that of any request it carries, and by its fields of later protocols."""
+    """Return a message's wire tag, followed by that of any request it carries, and by its optional fields."""
     inner = message.request if isinstance(message, ForwardedRequest) else getattr(message, "change", None)
-    tag = wire_tag(type(message))
-    fields = (name for name in message.__struct_fields__ if getattr(message, name) is not msgspec.UNSET)
-    added = "".join(f" +{name}" for name in fields if f"{tag}.{name}" in FEATURE_VERSIONS)
-    if isinstance(inner, RollBack | StartStudy):
-        added += "".join(f", with {name}" for name, protocol in required_features(inner).items() if protocol >= 4)
-    return tag + ("" if inner is None else f" {wire_tag(type(inner))}") + added
+    name = wire_tag(type(message))
+    if inner is not None:
+        name += f" {wire_tag(type(inner))}"
+    return name + "".join(f" +{path}" for path in _optional_fields(message))
+
+
+def _optional_fields(struct: msgspec.Struct, prefix: str = "") -> Iterator[str]:
+    """Yield the path of each field that is set, although it may be left out."""
+    for field in msgspec.structs.fields(struct):
+        value = getattr(struct, field.name)
+        if field.default is msgspec.UNSET and value is not msgspec.UNSET:
+            yield prefix + field.name
+        elif isinstance(value, msgspec.Struct):
+            yield from _optional_fields(value, f"{prefix}{field.name}.")
 
 
 def main() -> None:

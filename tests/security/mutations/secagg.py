@@ -5,7 +5,6 @@ from tests.security.mutations.mutation import Mutation
 MASKING = "appliance/federation/secagg/masking.py"
 ENCODING = "appliance/federation/secagg/encoding.py"
 DECODING = "appliance/federation/secagg/decoding.py"
-LEGACY_ENCODING = "appliance/federation/compat/encoding.py"
 RANGES = "appliance/federation/secagg/ranges.py"
 SHARE_STORE = "appliance/federation/secagg/share_store.py"
 UNMASKING = "appliance/federation/secagg/unmasking.py"
@@ -69,20 +68,6 @@ SECAGG = (
         "if cohort.voters != tuple(sorted(view.voters)):",
         "if not cohort.voters:",
         "a leader chooses the unmasking threshold",
-    ),
-    Mutation(
-        "sample count not rounded in protocol 1",
-        LEGACY_ENCODING,
-        "min(round_down_count(samples), ",
-        "min(samples, ",
-        "a round without a site reveals its exact sample count",
-    ),
-    Mutation(
-        "invalid sum accepted in protocol 1",
-        LEGACY_ENCODING,
-        "if np.abs(delta).max() > _MAX_MEAN_CHANGE:",
-        "if False:",
-        "one member ruins the global model",
     ),
     Mutation(
         "sample count not rounded",

@@ -36,6 +36,7 @@ class Invariants:
     Attributes:
         lineage: the committed results of all studies: one model or final evaluation per round.
         lineages: the models of each study that is not deleted.
+        abandoned_rounds: the rounds without a result, whose sums an upgrade has dropped.
         effects: the outcome of each operator request.
         commits: the checks at the moment of each commit.
         leaders: the leader of each term.
@@ -45,6 +46,7 @@ class Invariants:
 
     def __init__(self, cluster: "Cluster") -> None:
         self._cluster = cluster
+        self.abandoned_rounds = 0
         self.leaders: dict[Term, NodeName] = {}
         self.lineage: list[GlobalModel] = []
         self.lineages: dict[StudyKey, list[GlobalModel]] = {}
@@ -204,11 +206,12 @@ class Invariants:
     def _check_study(self, state: StudyState) -> list[GlobalModel]:
         key = state.study.name, state.started_by, state.started_at
         lineage = self.lineages.get(key, [])
+        next_round = len(self.lineage) + self.abandoned_rounds
         last = state.lineage.entries[-1] if state.lineage.head else None
-        if last is None or last.round < len(self.lineage):
+        if last is None or last.round < next_round:
             assert (last is None) == (not lineage), f"invariant 2: the lineage of {key} regressed"
             return lineage
-        assert last.round == len(self.lineage), "invariant 2: a round has no result, or several"
+        assert last.round == next_round, "invariant 2: a round has no result, or several"
         self.lineage.append(last)
         head = lineage[-1] if lineage else None
         base = None if head is None else head.digest

@@ -87,7 +87,7 @@ async def test_upgrade_waits_for_every_member_and_survives_snapshots_and_restart
 
 @on_virtual_time
 async def test_cluster_without_studies_needs_all_signatures_too(tmp_path):
-    async with running_earlier(tmp_path, nodes=4, has_first_study=False) as (cluster, release):
+    async with running_earlier(tmp_path, nodes=4, accept="ask") as (cluster, release):
         await cluster.until(lambda: len(cluster.up) == 4 and protocols(cluster) == {PREVIOUS_VERSION})
         await cluster.stop("node3")
         await release.install(cluster, *FIRST_THREE)
@@ -207,11 +207,11 @@ async def test_restored_member_votes_again_before_the_upgrade(tmp_path, protocol
 @on_virtual_time
 async def test_upgrade_that_would_end_a_study_waits_for_an_operator(tmp_path, monkeypatch):
     monkeypatch.setattr(upgrade, "_ANALYSIS_VERSION", 5)  # the analysis below then has an earlier version
-    async with running_earlier(tmp_path, start=False, **SUM) as (cluster, release):
+    async with running_earlier(tmp_path, nodes=4, start=False) as (cluster, release):
         add_tables(cluster)
         require_approval(cluster, "node3")
         cluster.start()
-        await cluster.until(lambda: len(cluster.up) == 4 and cluster.leader)
+        await cluster.until(lambda: len(cluster.up) == 4 and cluster.lineage)
         await start(cluster, "node0", analysis())
         await release.install(cluster, *cluster.configs)
         await cluster.run(60)
@@ -264,6 +264,8 @@ async def test_upgrade_in_each_phase_of_a_round_loses_no_round(tmp_path, phase, 
             vars(leader._dispatcher.handlers.secagg.aggregator)["advance"] = lambda: None
         await cluster.until(lambda: is_in(phase, core))
         await cluster.run(1)
+        if protocol == 1 and core.studies.masked_sum:
+            cluster.invariants.abandoned_rounds = 1
 
         for name in cluster.configs:
             cluster.kill(name)

@@ -31,7 +31,7 @@ CASES = [(name, "sealed") for name in STRATEGIES]
 CASES += [(name, "sum") for name, spec in STRATEGIES.items() if not spec.is_robust]
 
 
-def train(names, step, strategy, exchange, *, sites=3, rounds=2, order=range(4), protocol=3):
+def train(names, step, strategy, exchange, *, sites=3, rounds=2, order=range(4)):
     """Return the weight, the bias, the variance and the counter after some rounds of ``step(site, round, tensors)``."""
     model = ProgramModel({names[index]: FIRST[index] for index in order}, [names[2]]).initial_model(b"")
     privacy = Privacy("sum", site_metrics="shared") if exchange == "sum" else Privacy("sealed")
@@ -46,12 +46,10 @@ def train(names, step, strategy, exchange, *, sites=3, rounds=2, order=range(4),
         if exchange == "sum":
             statistics = Counts.empty_for(plan.initial).encode()
             results = [LocalResult(serialize_arrays(each), 100, statistics) for each in updates]
-            summed = SimulatedSum(
-                replace(plan, kind="train", protocol=protocol), model, dict(zip(members, results, strict=True))
-            )
+            summed = SimulatedSum(replace(plan, kind="train"), model, dict(zip(members, results, strict=True)))
             model = summed.decode(SiteBehavior()).model
         else:
-            aggregator = create_study_strategy(study, update_layout(study, model, protocol), lambda base=model: base)
+            aggregator = create_study_strategy(study, update_layout(study, model), lambda base=model: base)
             for update in updates:
                 aggregator.add(flatten_arrays(update), 100)
             model = serialize_arrays(aggregator.result(), read_metadata(model))
@@ -86,13 +84,6 @@ def test_robust_strategy_ignores_an_attackers_counter(strategy):
         return old[0] + 0.1, old[1], old[2], 1e30 if site == 0 else 500
 
     assert train(INDEXED, step, strategy, "sealed", sites=5, rounds=1)[3] == 500
-
-
-def test_protocol_2_ignores_the_description_like_release_0_3():
-    def step(site, round_, old):
-        return old[0], old[1], np.full(4, 0.2), old[3]
-
-    assert train(INDEXED, step, "fedavgm", "sum", protocol=2)[2][0] == pytest.approx(-0.52)
 
 
 @pytest.mark.slow

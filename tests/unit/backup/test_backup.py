@@ -24,7 +24,6 @@ from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.approval import refuse
 from appliance.system.files import lock_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR
@@ -228,12 +227,6 @@ def test_archive_alone_does_not_choose_the_state_directory(site, archive, tmp_pa
     assert not elsewhere.exists()
     run("restore", tmp_path / "new/node.toml", archive, "--state", elsewhere)
     assert (elsewhere / RESTORED_MARKER).exists()
-
-
-def test_backup_and_restore_name_the_remaining_steps_under_protocol_1(site, tmp_path):
-    site.write_text(site.read_text().replace(f"protocol = {PROTOCOL_VERSION}", "protocol = 1"))
-    assert "member finalize" in run("backup", site, tmp_path / "b")
-    assert "member finalize" in run("restore", site, tmp_path / "b")
 
 
 def test_restore_warns_if_the_node_was_the_only_voter(site, tmp_path):

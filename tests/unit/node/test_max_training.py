@@ -9,22 +9,16 @@ from appliance.drafting.study_text import Target, render_script
 from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.settings import Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import required_features
 from appliance.readiness.run_warnings import slow_round_warning
 from appliance.site.work_orders import Assignment, WorkOrder
 
 PATIENT = Rounds(max_training_s=43200.0)
 
 
-def test_key_needs_protocol_7():
-    assert required_features(Study("slow", rounds=PATIENT))["rounds.max_training_s"] == 7
-
-
-@pytest.mark.parametrize(("protocol", "drafted"), [(6, None), (7, 43200.0)])
-def test_key_is_drafted_only_if_all_members_know_it(protocol, drafted):
-    text = render_script("slow", "", Target(data="scans", members=3, protocol=protocol))
+def test_key_is_drafted():
+    text = render_script("slow", "", Target(data="scans", members=3))
     rounds = tomllib.loads(text)["rounds"]
-    assert (rounds["deadline_s"], rounds.get("max_training_s")) == (600.0, drafted)
+    assert (rounds["deadline_s"], rounds.get("max_training_s")) == (600.0, 43200.0)
 
 
 @pytest.mark.parametrize(

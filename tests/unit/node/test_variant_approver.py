@@ -12,7 +12,6 @@ from appliance.protocol.data_reports import DataState
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, Training
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.unit.consent.test_argument_rules import ALLOWED, script
 from tests.unit.federation.rounds.cores import START, change_entry, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL
@@ -24,7 +23,6 @@ VARIANT = replace(ORIGINAL, name="variant", training=Training(learning_rate=0.00
 def core_after_original(original=ORIGINAL, **terms):
     """Return the core of node0, which has approved one variant of a finished study."""
     core = new_core(study=None)
-    core.studies.protocol = PROTOCOL_VERSION
     core.on_entries_committed([change_entry(StartStudy(original, INITIAL_MODEL), "node0")], START)
     approval = SetApproval(original.name, original.digest, approves=True, variants=1, **terms)
     core.on_entries_committed([change_entry(approval, site) for site in ORIGINAL.privacy.sites], START)

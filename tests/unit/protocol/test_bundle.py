@@ -11,7 +11,6 @@ from appliance.protocol.bundle import MAX_BYTES, Bundle
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
-from appliance.protocol.versioning import required_features
 from appliance.task_types.registry import task_type
 
 FILES = {"pkg/task.py": "a = 1\r\nb = 'é'\r\n", "pkg/conf.yaml": "", "B b.toml": "x"}
@@ -78,7 +77,7 @@ def test_only_lines_of_the_bundle_are_locations():
     assert [Bundle(FILES).location(*each) for each in places] == ["pkg/task.py, line 2", "", "", "", ""]
 
 
-def test_bundle_needs_protocol_3_and_an_app_can_not_claim_an_epsilon():
+def test_app_can_not_claim_an_epsilon():
     study = Study("a", task=TaskSettings("flower", bundle=Bundle(FILES).digest), rounds=Rounds(last=1))
-    assert (required_features(study), find_study_error(study)) == ({"task.bundle": 3}, "")
+    assert not find_study_error(study)
     assert find_study_error(msgspec.structs.replace(study, privacy=Privacy(epsilon=1))).startswith("privacy.epsilon")

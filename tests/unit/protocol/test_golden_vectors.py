@@ -17,7 +17,6 @@ from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import Request, SetApproval, SetStudyState, SignedRequest, StartStudy
 from appliance.protocol.secagg_messages import decode_shard_digest
 from appliance.protocol.transfer_messages import decode_blob_request
-from appliance.protocol.versioning import FEATURE_VERSIONS
 from tests.compatibility.vectors.make_messages import FILE, MESSAGES, Message, vector_name
 
 VECTORS: dict[str, dict[str, str]] = json.loads(FILE.read_text())
@@ -41,18 +40,12 @@ def test_message_matches_golden_vector(family: str, message: Message) -> None:
 
 
 def test_every_message_type_has_golden_vector() -> None:
-    listed = {name.partition(",")[0] for family in VECTORS.values() for name in family if "+" not in name}
+    listed = {name.partition(" +")[0] for family in VECTORS.values() for name in family}
     kinds = {wire_tag(kind) for kind in base.Message.__subclasses__()} - {"Asked"}
     requests = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
     committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, SetApproval, SetStudyState)}
     entries = {"GlobalModel", "LockedSum", "AnalysisSum", "Demanded", "Part", "ProtocolUpgrade"}
     assert listed == kinds | requests | committed | entries
-
-
-def test_every_field_of_a_later_protocol_has_golden_vector() -> None:
-    names = [name.split(" +") for family in VECTORS.values() for name in family]
-    tags, listed = {tag for tag, *_ in names}, {f"{tag}.{field}" for tag, *fields in names for field in fields}
-    assert listed == {name for name in FEATURE_VERSIONS if name.rpartition(".")[0] in tags}
 
 
 @pytest.mark.parametrize(("family", "message"), CASES, ids=[vector_name(message) for _, message in CASES])

@@ -14,14 +14,11 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.protocol import messages
 from appliance.protocol.messages import (
-    DirectModelRequest,
     EnvelopeMessage,
     ForwardedReply,
     ForwardedRequest,
     LeaderKeyAnnouncement,
     ModelProposal,
-    ModelReply,
-    ModelRequest,
     ModelStoredAck,
     NodeReport,
     Participation,
@@ -52,8 +49,6 @@ from appliance.protocol.operator_requests import (
 from appliance.protocol.secagg_messages import (
     AdvertiseKeys,
     Cohort,
-    MaskedUpdate,
-    MaskedUpdateAck,
     SeedShare,
     SelfMaskSeeds,
     SharesMissing,
@@ -107,7 +102,6 @@ mesh = st.one_of(
         st.sampled_from([None, "trainer", "task"]),
         st.booleans(),
     ),
-    st.builds(DirectModelRequest, digests, public_keys),
     st.builds(ResignRequest, numbers),
     st.builds(ForwardedRequest, update_ids, requests),
     st.builds(ForwardedReply, update_ids, texts),
@@ -121,8 +115,6 @@ mesh = st.one_of(
     st.builds(SeedShare, keys, keys, st.binary(min_size=1088, max_size=1088), st.binary(min_size=114, max_size=114)),
     st.builds(SharesStored, numbers, numbers, keys),
     st.builds(SharesMissing, numbers, numbers, keys, name_lists),
-    st.builds(MaskedUpdate, keys, blobs),
-    st.builds(MaskedUpdateAck, keys),
     st.builds(SelfMaskSeeds, keys, blobs),
     st.builds(Revocations, blobs),
 )
@@ -169,12 +161,10 @@ to_leader = st.one_of(
     st.builds(
         Update, update_ids, keys, tokens, numbers, digests, samples, st.binary(), public_keys, keys, encodings, blobs
     ),
-    st.builds(ModelRequest, digests, public_keys, keys),
     st.builds(UnmaskShares, keys, keys, st.lists(st.binary(min_size=98, max_size=98), max_size=3).map(tuple), keys),
 )
 to_participant = st.one_of(
     st.builds(Receipt, update_ids, st.booleans(), texts, keys),
-    st.builds(ModelReply, digests, blobs),
 )
 DECODERS: list[Callable[[bytes], object]] = [
     messages.decode_mesh,

@@ -159,7 +159,6 @@ async def test_large_message_survives_cuts_and_is_released_once_received(cluster
         cluster.mesh("node1") as mesh,
         unreliable_route(cluster, mesh, cut_after=1_100_000),
     ):
-        sender.protocol_version = 2
         sender.send("node1", message)
         sender.send("node1", ResignRequest(1))
         assert await cluster.inboxes["node1"].wait_for(2) == [("node0", ResignRequest(1)), ("node0", message)]
@@ -170,7 +169,7 @@ async def test_sender_learns_that_a_large_message_was_not_pulled(cluster, monkey
     monkeypatch.setattr("appliance.cluster.mesh.large_messages.SILENCE_TIMEOUT_S", 0.5)
     failures = []
     async with cluster.mesh("node0") as sender, cluster.mesh("node1") as mesh:
-        sender.protocol_version, mesh.transfers.puller.max_bytes = 2, len(CONTENT) // 2
+        mesh.transfers.puller.max_bytes = len(CONTENT) // 2
         sender.send("node1", EnvelopeMessage(memoryview(cluster.envelope(CONTENT))), lambda: failures.append(1))
         await until(lambda: failures == [1])
         assert not cluster.inboxes["node1"].messages
@@ -180,6 +179,5 @@ async def test_sender_learns_that_a_large_message_was_not_pulled(cluster, monkey
 async def test_range_vector_of_a_model_with_a_thousand_tensors_is_delivered(cluster):
     message = MaskedRanges(ID, bytes(4 * 71 * 1000))
     async with cluster.mesh("node0") as sender, cluster.mesh("node1"):
-        sender.protocol_version = 2
         sender.send("node1", message)
         assert await cluster.inboxes["node1"].wait_for(1) == [("node0", message)]

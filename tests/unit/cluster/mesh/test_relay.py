@@ -15,7 +15,6 @@ from appliance.cluster.pki.identity import ALPN_RELAY
 from appliance.common.routes import Route
 from appliance.protocol.messages import ResignRequest, SnapshotReply
 from appliance.protocol.settings import Member
-from appliance.protocol.versioning import PULL_VERSION
 from tests.ports import free_ports
 from tests.unit.cluster.mesh.loopback_cluster import MAX_MESSAGE_BYTES, LoopbackCluster, until
 from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, count_logged, port
@@ -189,8 +188,6 @@ async def test_transfer_moves_from_a_silent_relay_to_another(tmp_path, monkeypat
     monkeypatch.setattr(relay._Pipe, "data_received", forward_until_silent)
     async with meshes(cluster, "node2", "node3") as nodes:
         await until(lambda: count_streams(nodes["node2"], "node3") == count_streams(nodes["node3"], "node2") == 2)
-        for node in nodes.values():
-            node.protocol_version = PULL_VERSION
         nodes["node2"].send("node3", LARGE)
         assert await cluster.inboxes["node3"].wait_for(1) == [("node2", LARGE)]
         assert silent

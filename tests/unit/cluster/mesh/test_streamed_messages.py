@@ -11,22 +11,20 @@ from tests.unit.cluster.mesh.loopback_cluster import until
 
 
 @contextlib.asynccontextmanager
-async def connected(cluster, protocol=3):
+async def connected(cluster):
     async with cluster.mesh("node0") as sender, cluster.mesh("node1") as receiver:
-        sender.protocol_version = receiver.protocol_version = protocol
         ends = sender.streams._peers["node1"], receiver.streams._peers["node0"]
         await until(lambda: all(len(end.streams) == 2 for end in ends))
         yield sender, receiver
 
 
-@pytest.mark.parametrize(("protocol", "requests"), [(2, True), (3, False)])
-async def test_messages_arrive_in_order_and_need_no_request_from_protocol_3(cluster, protocol, requests):
-    async with connected(cluster, protocol) as (sender, receiver):
+async def test_messages_arrive_in_order_and_need_no_request(cluster):
+    async with connected(cluster) as (sender, receiver):
         messages = [Participation(1, number) for number in range(20)]
         for message in messages:
             sender.send("node1", message)
         assert await cluster.inboxes["node1"].wait_for(20) == [("node0", message) for message in messages]
-        assert bool(list(receiver._server._connections)) is requests
+        assert not list(receiver._server._connections)
 
 
 async def test_large_message_and_one_without_a_stream_are_sent_in_requests(cluster):

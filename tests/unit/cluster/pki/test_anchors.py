@@ -22,7 +22,6 @@ from appliance.federation.validation.membership import find_renewed_anchor
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.operator_requests import RemoveMember, SiteRequest, UpdateMember
 from appliance.protocol.settings import Identity
-from appliance.protocol.versioning import NEW_INTERMEDIATE_VERSION
 from appliance.system.files import write_atomically
 from tests.corporate_ca import CorporateCA, pem
 
@@ -136,12 +135,11 @@ def test_only_an_update_of_the_intermediates_is_certified_by_them(sites):
     membership = Membership({"bank": record}, {}, True)
     renewed = sites.server(SUBJECT, sites.corporate.root.create_intermediate("CN=Successor CA")).identity.anchor
 
-    def find(protocol=NEW_INTERMEDIATE_VERSION, **changes):
+    def find(**changes):
         change = UpdateMember(structs.replace(record, **{"anchor": renewed} | changes))
-        return find_renewed_anchor(SiteRequest(bytes(16), "bank", 1, change), membership, protocol)
+        return find_renewed_anchor(SiteRequest(bytes(16), "bank", 1, change), membership)
 
     assert find() == renewed
-    assert find(NEW_INTERMEDIATE_VERSION - 1) is None
     assert find(consensus_key=encode_consensus_key(generate_key())) is None
     assert find(address="other 1 2") is None
     assert find(anchor=sites.lab.identity.anchor) is None

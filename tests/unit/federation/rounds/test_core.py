@@ -22,7 +22,6 @@ from appliance.protocol.operator_requests import SetApproval, StartStudy
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Transcript
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.memberships import make_membership
 from tests.unit.federation.rounds.cores import (
     START,
@@ -151,7 +150,6 @@ def _core_in_analysis() -> NodeCore:
     analysis = Study("digits", task=TaskSettings("ours:count", kind="analysis"), privacy=Privacy("sum", sites=sites))
     digest = Transcript(analysis.digest).digest
     core = new_core(study=None, stored=frozenset({digest}))
-    core.studies.protocol = PROTOCOL_VERSION
     core.on_entries_committed([change_entry(StartStudy(analysis, InitialModel(digest)))], START)
     approval = SetApproval(analysis.name, analysis.digest, approves=True)
     core.on_entries_committed([change_entry(approval, site) for site in sites], START)

@@ -18,11 +18,11 @@ MEMBERS = frozenset("abc")
 NOW = Monotonic(50.0)
 
 
-def unmasked_round(exchange="sum", protocol=4, transfer_s=1.0, rollback=None):
+def unmasked_round(exchange="sum", transfer_s=1.0, rollback=None):
     plan = round_plan(model(4))
     study = msgspec.structs.replace(plan.study, privacy=Privacy(exchange))
     return RoundState(
-        plan=replace(plan, study=study, protocol=protocol),
+        plan=replace(plan, study=study),
         opened_at=NOW,
         deadline=NOW,
         stored_by={"a", "b"},
@@ -46,8 +46,8 @@ def test_result_of_a_quick_sum_is_proposed_early():
 
 @pytest.mark.parametrize(
     "change",
-    [{"exchange": "sealed"}, {"protocol": 3}, {"transfer_s": QUICK_S}, {"rollback": RollbackTarget(model(3), "worse")}],
-    ids=["sealed", "protocol 3", "long transfer", "rollback"],
+    [{"exchange": "sealed"}, {"transfer_s": QUICK_S}, {"rollback": RollbackTarget(model(3), "worse")}],
+    ids=["sealed", "long transfer", "rollback"],
 )
 def test_other_results_wait(change):
     assert not is_allowed(unmasked_round(**change))

@@ -7,7 +7,6 @@ from msgspec import UNSET
 
 from appliance.federation.rounds.automatic_requests import SPENT_DELAY_S, SpentBudgetReporter
 from appliance.protocol.settings import TaskSettings
-from appliance.protocol.versioning import required_features
 from tests.unit.federation.studies.test_provenance import CODE, History
 
 MEMBERS = ("node0", "node1", "node2")
@@ -34,7 +33,6 @@ def test_one_of_the_spent_sites_ends_the_study_with_its_latest_model():
     assert not requests(log, absent, node="node1")
 
     (request,) = requests(log, absent)
-    assert required_features(request.change)["Steer.spent"] == 7
     assert log.submit("node0", request.change) == ""
     state = log.studies.by_name["dp"]
     assert (state.state, state.lineage.head) == ("finished", head)

@@ -9,13 +9,11 @@ from typing import Literal
 import numpy as np
 import pytest
 import safetensors.numpy
-from appliance.federation.compat.model_requests import seal_model, seal_model_request
 
 from appliance.aggregation.column_statistics import column_count
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import Array, parse, parse_model, read_metadata, serialize, with_metadata
 from appliance.cluster.crypto.envelope.header import parse_header
-from appliance.cluster.crypto.envelope.keys import load_recipient
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest
@@ -37,7 +35,7 @@ from appliance.node.handlers.aggregator_jobs import AggregatorJobs
 from appliance.node.handlers.overlap_reports import OverlapStore
 from appliance.node.handlers.participant_jobs import ParticipantJobs
 from appliance.node.handlers.reported_epsilons import ReportedEpsilons
-from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, ModelRequest
+from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement
 from appliance.protocol.model_metadata import Encoding, RoundKind
 from appliance.protocol.settings import Aggregation, Data, Delivery, Training
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
@@ -155,15 +153,7 @@ class Pair:
         self.sealed.finalize_token(self.token_key, signed.signature)
 
     def fetch_base(self) -> Digest:
-        request = self.leader.decrypt(seal_model_request(self.sealed, self.base, self.announcement).envelope)
-        assert isinstance(request, ModelRequest)
-        reply = self.open_reply(self.serve_model(request))
-        assert isinstance(reply, str)
-        return reply
-
-    def serve_model(self, request: ModelRequest) -> EnvelopeMessage | None:
-        reply_to = load_recipient(request.reply_key, "rsa", request.reply_secret)
-        return seal_model(self.leader_models, request.digest, reply_to, self.announcement.term, 0)
+        return self.models.put(self.leader_models.require(self.base, "the base model"))
 
     def deliver(self, update: FinishedUpdate) -> UpdateDecrypted:
         sealed = self.sealed.seal_update(update, self.announcement, self.token_key, self.encoding)
@@ -172,7 +162,7 @@ class Pair:
         assert isinstance(decrypted, UpdateDecrypted)
         return decrypted
 
-    def open_reply(self, sealed: EnvelopeMessage | None) -> OpenedReceipt | Digest:
+    def open_reply(self, sealed: EnvelopeMessage | None) -> OpenedReceipt:
         assert isinstance(sealed, EnvelopeMessage)
         return self.sealed.open_reply(sealed.envelope, parse_header(sealed.envelope).key_id)
 
@@ -263,9 +253,10 @@ def test_update_from_ended_term_is_not_aggregated(pair: Pair) -> None:
 
 
 def test_reply_key_is_single_use(pair: Pair) -> None:
-    request = pair.leader.decrypt(seal_model_request(pair.sealed, pair.base, pair.announcement).envelope)
-    assert isinstance(request, ModelRequest)
-    sealed = pair.serve_model(request)
+    pair.fetch_base()
+    pair.start_round()
+    decrypted = pair.deliver(pair.train())
+    sealed = pair.leader.sealed.seal_receipt(decrypted.handle, accepted=True, reason="")
     pair.open_reply(sealed)
     with pytest.raises(RemoteError, match="already been used"):
         pair.open_reply(sealed)

@@ -1,4 +1,4 @@
-"""The encoding of protocol 2 without masks or storage."""
+"""The encoding of secure aggregation without masks or storage."""
 
 from collections.abc import Sequence
 
@@ -40,7 +40,7 @@ class PlainSum:
         )
         self.random = np.random.default_rng(0)
         initial = InitialModel(compute_digest(content), **task)
-        self.layout = VectorLayout(RoundPlan(study, initial, None, 1, kind, protocol=2), content)
+        self.layout = VectorLayout(RoundPlan(study, initial, None, 1, kind), content)
         statistics = statistics or Counts.none(initial.classes, initial.metrics).encode()
         self.encoders = {
             f"node{number}": InputEncoder(self.layout, LocalResult(serialize(weights, self.tensors), rows, statistics))

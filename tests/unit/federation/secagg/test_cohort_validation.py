@@ -29,7 +29,7 @@ from tests.unit.federation.rounds.entries import model
 
 FIVE = tuple(f"node{number}" for number in range(5))
 SECAGG_STUDY = replace(STUDY, privacy=Privacy("sum"), delivery=Delivery())
-COHORT = Cohort("c", "node1", 1, "digits", SECAGG_STUDY.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE)
+COHORT = Cohort("c", "node1", 1, "digits", SECAGG_STUDY.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE, owners=FIVE)
 SUM_DIGEST = compute_digest(b"the masked sum")
 MASKED_SUM = MaskedSum("digits", 1, 1, "node1", model(0).digest, COHORT.id, SUM_DIGEST, FIVE, FIVE, 5)
 ANNOUNCEMENT = RoundAnnouncement("c", "node1", 1, 1, 0, model(0).digest, "digits", bytes(32), 0, 5, 3, 8.0, None)
@@ -81,45 +81,6 @@ def test_invalid_cohort_is_rejected_with_reason(changes: dict[str, object], prob
     assert problem in (validate_cohort(trained_member(), replace(COHORT, **changes)) or "")
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
-@pytest.mark.parametrize("encoding", [msgspec.UNSET, 2])
-def test_cohort_must_have_the_encoding_of_the_protocol(protocol: int, encoding: object) -> None:
-    core = trained_member()
-    core.studies.protocol = protocol
-    cohort = replace(COHORT, encoding=encoding, owners=("node1",) if protocol == 2 else msgspec.UNSET)
-    assert (validate_cohort(core, cohort) is None) is ((protocol == 2) == (encoding == 2))
-
-
-@pytest.mark.parametrize(
-    ("protocol", "owners", "is_valid"),
-    [
-        (4, ("node0", "node2"), True),
-        (2, ("node1",), True),  # the leader, though it is not a member
-        (4, ("node0", "node4"), False),
-        (4, ("node0", "node0"), False),
-        (2, (), False),
-        (2, msgspec.UNSET, False),
-        (1, ("node1",), False),
-    ],
-)
-def test_shard_owners_must_be_distinct_members_or_the_leader(protocol: int, owners: object, is_valid: bool) -> None:
-    core = trained_member()
-    core.studies.protocol = protocol
-    encoding = 2 if protocol >= 2 else msgspec.UNSET
-    cohort = replace(COHORT, members=("node0", "node2", "node3"), encoding=encoding, owners=owners)
-    assert (validate_cohort(core, cohort) is None) is is_valid
-
-
-@pytest.mark.parametrize(
-    ("protocol", "owners", "result"),
-    [(3, FIVE, UNDECIDED), (4, FIVE, None), (3, ("node1",), None), (4, ("node1",), None)],
-)
-def test_divided_statistics_wait_for_protocol_4(protocol: int, owners: object, result: str | None) -> None:
-    core = trained_member()
-    core.studies.protocol = protocol
-    assert validate_cohort(core, replace(COHORT, encoding=2, owners=owners)) == result
-
-
 REPORTS = {name: SiteReport(100 + number) for number, name in enumerate(FIVE)}
 
 
@@ -140,7 +101,6 @@ REPORTS = {name: SiteReport(100 + number) for number, name in enumerate(FIVE)}
 def test_cohort_must_have_each_members_report_unchanged(site_metrics: object, reports: object, is_valid: bool) -> None:
     study = replace(SECAGG_STUDY, privacy=Privacy("sum", site_metrics=site_metrics))
     studies = trained_member(study).studies
-    studies.protocol = 2
     update = FinishedUpdate(bytes(16), "digits", 1, model(0).digest, report=REPORTS["node0"])
     cohort = replace(COHORT, study_digest=study.digest, encoding=2, reports=reports, owners=FIVE)
     assert any(cohort_errors(cohort, LocalView("node0", frozenset(FIVE), studies, update))) is not is_valid
@@ -256,3 +216,24 @@ def test_proposed_masked_sum_is_stored() -> None:
     core = trained_member()
     actions = core.on_leader_statement(ModelProposal("c", "node1", 1, 1, 1, SUM_DIGEST, "sum"), START, with_body=True)
     assert StoreProposal(SUM_DIGEST) in actions
+
+
+@pytest.mark.parametrize(
+    ("owners", "is_valid"),
+    [
+        (("node0", "node2"), True),
+        (("node1",), True),  # the leader, though it is not a member
+        (("node0", "node4"), False),
+        (("node0", "node0"), False),
+        ((), False),
+    ],
+)
+def test_shard_owners_must_be_distinct_members_or_the_leader(owners, is_valid):
+    cohort = replace(COHORT, members=("node0", "node2", "node3"), owners=owners)
+    assert (validate_cohort(trained_member(), cohort) is None) is is_valid
+
+
+def test_node_joins_no_cohort_before_the_upgrade():
+    core = trained_member()
+    core.studies.protocol -= 1
+    assert validate_cohort(core, COHORT) == UNDECIDED

@@ -130,7 +130,7 @@ def test_member_that_ignores_its_norm_limit_is_detected(compression):
 @pytest.mark.slow
 @each_width
 def test_masked_vector_is_the_same_however_it_is_read_and_all_nodes_compute_one_model(tmp_path, compression):
-    sites, trained = Sites(tmp_path, 4, protocol=3), updates(4)
+    sites, trained = Sites(tmp_path, 4), updates(4)
     study = msgspec.structs.replace(sites.plan.study, delivery=Delivery(compression=compression))
     sites.plan = sites.plan_with(study=study)
     sites.train(trained, {})

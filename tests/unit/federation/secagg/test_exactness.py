@@ -1,22 +1,14 @@
-"""The result of protocol 2 is weighted FedAvg, for tensors of any scale and sites of any size."""
+"""The result of secure aggregation is weighted FedAvg, for tensors of any scale and sites of any size."""
 
 from pathlib import Path
 
 import numpy as np
 import pytest
-from appliance.federation.compat import encoding as legacy_encoding
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.norm_limits import allowed_norms, limited_sites
-from appliance.aggregation.serialization import parse, serialize
-from appliance.aggregation.wide_ring import WORD_BYTES
-from appliance.common.ids import compute_digest
-from appliance.federation.secagg.encoding import VectorLayout
-from appliance.federation.secagg.ranges import range_ring
-from appliance.federation.studies.round_plan import RoundPlan
-from appliance.protocol.model_metadata import TensorLayout
+from appliance.aggregation.serialization import parse
 from appliance.protocol.settings import Aggregation
-from appliance.protocol.study import InitialModel, Study
 from tests.unit.federation.secagg.plain_sum import PlainSum
 from tests.unit.federation.secagg.sites import SHARED, SUM, Sites
 
@@ -105,14 +97,6 @@ def test_only_the_oversized_part_of_an_update_is_scaled_down_to_its_limit() -> N
     limit = allowed_norms(round_.reports, Aggregation())["node2"].parameters
     assert limit < 10
     assert round_.model() == {"weight": pytest.approx((2 + limit) / 3), "running_var": 64}
-
-
-def test_large_model_needs_at_most_5_percent_more_bytes_than_in_protocol_1() -> None:
-    tensors = tuple(TensorLayout(f"layer{number:03}", "F32", (10_000,)) for number in range(100))
-    base = serialize({tensor.name: np.zeros(tensor.shape, np.float32) for tensor in tensors}, tensors)
-    plan = RoundPlan(Study("s", privacy=SUM), InitialModel(compute_digest(base), classes=10), None, 1)
-    words = VectorLayout(plan, base).words + range_ring(len(tensors)).size
-    assert WORD_BYTES * words + len(tensors) <= 1.05 * WORD_BYTES * legacy_encoding.vector_words(plan, base)
 
 
 def test_batch_counter_neither_hides_an_oversized_update_nor_is_scaled_down() -> None:

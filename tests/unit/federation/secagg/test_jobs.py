@@ -5,7 +5,6 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
-from appliance.federation.compat.encoding import read_max_samples
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import ColumnSums, read_statistics
@@ -30,16 +29,9 @@ from tests.unit.federation.secagg.sites import (
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[1, 2])
-def protocol(request: pytest.FixtureRequest) -> int:
-    return request.param
-
-
 @pytest.mark.parametrize("dead", [(), ("node3", "node4")])
-def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(
-    tmp_path: Path, protocol: int, dead: tuple[str, ...]
-) -> None:
-    sites, trained = Sites(tmp_path, 5, protocol=protocol), updates(5)
+def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(tmp_path: Path, dead: tuple[str, ...]) -> None:
+    sites, trained = Sites(tmp_path, 5), updates(5)
     reported = {name: evaluation_statistics(20, 50, seed) for seed, name in enumerate(trained)}
     sites.train(trained, reported)
     masked_sum = sites.mask_and_sum(sorted(trained), threshold=3)
@@ -54,20 +46,19 @@ def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(
             weights[name].astype(np.float64) * round_down_count(samples) for weights, samples in trained.values()
         )
         assert np.abs(values - exact / unmasked[0].samples).max() < 2e-7
-    assert read_max_samples(model) == 1000, "the next round has the same scale"
     total = sum((Counts.none(2).decode_like(each) for each in reported.values()), start=Counts.none(2))
-    assert unmasked[0].metrics == total.metrics(by_class=protocol == 2)
+    assert unmasked[0].metrics == total.metrics(by_class=True)
 
 
-def test_too_few_share_holders_cannot_unmask(tmp_path: Path, protocol: int) -> None:
-    sites, trained = Sites(tmp_path, 5, protocol=protocol), updates(5)
+def test_too_few_share_holders_cannot_unmask(tmp_path: Path) -> None:
+    sites, trained = Sites(tmp_path, 5), updates(5)
     sites.train(trained, {})
     masked_sum = sites.mask_and_sum(sorted(trained), threshold=3)
     assert sites.recover_seeds(masked_sum, ["node0", "node1"], threshold=3) is None
 
 
-def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path, protocol: int) -> None:
-    sites, trained = Sites(tmp_path, 3, aggregation=Aggregation("fedadam"), protocol=protocol), updates(3)
+def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path) -> None:
+    sites, trained = Sites(tmp_path, 3, aggregation=Aggregation("fedadam")), updates(3)
     sites.train(trained, {})
     masked_sum = sites.mask_and_sum(sorted(trained))
     seeds = sites.recover_seeds(masked_sum, sorted(trained))
@@ -77,8 +68,8 @@ def test_server_optimizer_is_applied_to_unmasked_sum(tmp_path: Path, protocol: i
     assert b"aggregation.second/weight" in model[:1000]
 
 
-def test_sum_with_garbage_update_is_detected(tmp_path: Path, protocol: int) -> None:
-    sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
+def test_sum_with_garbage_update_is_detected(tmp_path: Path) -> None:
+    sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     sites.mask_and_sum(sorted(trained))
     corrupted = {**sites.masked, "node2": memoryview(bytes(len(sites.masked["node2"])))}
@@ -87,8 +78,8 @@ def test_sum_with_garbage_update_is_detected(tmp_path: Path, protocol: int) -> N
 
 
 @pytest.mark.parametrize("length", [0, 7, 4000])
-def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, protocol: int, length: int) -> None:
-    sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
+def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, length: int) -> None:
+    sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     masked_sum = sites.mask_and_sum(sorted(trained))
     seeds = sites.recover_seeds(masked_sum, sorted(trained))
@@ -98,9 +89,9 @@ def test_committed_sum_of_wrong_length_is_detected(tmp_path: Path, protocol: int
         site.jobs.unmask(replace(masked_sum, digest=site.models.put(bytes(length))), seeds, sites.plan)
 
 
-def test_masked_update_is_uniform_without_self_mask(tmp_path: Path, protocol: int) -> None:
+def test_masked_update_is_uniform_without_self_mask(tmp_path: Path) -> None:
     """The pairwise masks hide the update even without the self mask, which can't be removed before the commit."""
-    sites = Sites(tmp_path, 3, protocol=protocol)
+    sites = Sites(tmp_path, 3)
     sites.train(dict.fromkeys(sites.sites, (sites.base_weights, 100)), {})  # unchanged weights: a delta of zeros
     sites.mask_and_sum(sorted(sites.sites))
     for name, masked in sites.masked.items():
@@ -109,8 +100,8 @@ def test_masked_update_is_uniform_without_self_mask(tmp_path: Path, protocol: in
         assert abs(ones / (values.size * 32) - 0.5) < 0.002
 
 
-def test_site_does_not_mask_update_that_predates_the_last_commit_of_its_study(tmp_path: Path, protocol: int) -> None:
-    sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
+def test_site_does_not_mask_update_that_predates_the_last_commit_of_its_study(tmp_path: Path) -> None:
+    sites, trained = Sites(tmp_path, 3), updates(3)
     sites.train(trained, {})
     sites.plan = sites.plan_with(round=ROUND + 1, head=msgspec.structs.replace(sites.plan.head, round=ROUND))
     with pytest.raises(ApplianceError, match="another round"):

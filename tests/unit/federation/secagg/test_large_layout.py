@@ -12,7 +12,6 @@ from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.protocol.settings import Delivery, Privacy
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.system.file_buffer import FileBuffer
 
 
@@ -23,7 +22,7 @@ def layout_of(directory, sizes, compression="float32"):
     path.write_bytes(encode_header(tensors))
     os.truncate(path, path.stat().st_size + data_size(tensors))
     study = Study("s", privacy=Privacy("sum"), delivery=Delivery(compression=compression))
-    plan = RoundPlan(study, InitialModel("sha256:" + "0" * 64), None, 1, "train", protocol=PROTOCOL_VERSION)
+    plan = RoundPlan(study, InitialModel("sha256:" + "0" * 64), None, 1, "train")
     return VectorLayout(plan, FileBuffer(os.open(path, os.O_RDONLY), directory))
 
 

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
 from appliance.aggregation.serialization import parse
-from tests.unit.federation.secagg.sites import LAYOUT, SHARED, SUM, Sites, evaluation_statistics, random_weights
+from tests.unit.federation.secagg.sites import SHARED, SUM, Sites, evaluation_statistics, random_weights
 
 ROWS = {"node0": 96, "node1": 192, "node2": 256, "node3": 384}
 """Training rows per cohort member; node4 only holds shares."""
@@ -61,10 +61,10 @@ class Specification:
         names = ["cluster", "leader", "term", "study", "study_digest", "round", "attempt", "base"]
         names += ["voters", "members", "holders"]
         fields = {"type": "Roster"} | {name: getattr(self.cohort, name) for name in names}
-        if sites.plan.protocol == 2:
-            fields["encoding"] = 2
+        fields["encoding"] = 2
         if sites.plan.study.privacy == SHARED:
             fields["reports"] = msgspec.to_builtins(self.cohort.reports)
+        fields["owners"] = self.cohort.owners
         content = packed(fields)
         self.id = hashlib.sha256(b"p2pfl-node/roster/1\0" + content).digest()
         self.shares: dict[tuple[str, str], Any] = {
@@ -125,34 +125,15 @@ def level(change: Any) -> int:
 
 @pytest.fixture
 def sites(tmp_path: Path) -> Sites:
-    sites = Sites(tmp_path, 5, max_samples=MAX_SAMPLES, protocol=1)
+    sites = Sites(tmp_path, 5, max_samples=MAX_SAMPLES)
     sites.train({name: (random_weights(index + 1), rows) for index, (name, rows) in enumerate(ROWS.items())}, {})
     sites.mask_and_sum(list(ROWS), threshold=3)
     return sites
 
 
 @pytest.mark.slow
-def test_masked_update_of_protocol_1_unmasks_as_specified(sites: Sites) -> None:
-    spec = Specification(sites)
-    assert spec.id == spec.cohort.id
-    step = (2**31 - 1) // len(ROWS) / 8
-    for index, (me, rows) in enumerate(ROWS.items()):
-        values = np.frombuffer(sites.masked[me], "<u4")
-        values = values - stream(spec.agreements[me].seed, len(values))
-        for sign, key in spec.pairwise_keys(b"p2pfl-node/sum-mask/1", me):
-            mask = stream(key, len(values))
-            values = values - mask if sign > 0 else values + mask
-        assert values[:5].tolist() == [rows, 0, 0, 0, 1]
-        after = random_weights(index + 1)
-        change = np.concatenate([(after[t.name].astype(float) - sites.base_weights[t.name]).ravel() for t in LAYOUT])
-        expected = np.rint(np.clip(change, -8, 8) * step * rows / MAX_SAMPLES).astype(np.int64)
-        actual = values[-len(change) :].view(np.int32)
-        assert np.abs(actual - expected).max() <= 1, "equal up to rounding"
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [SUM, SHARED], ids=["rounded weights", "shared site metrics"])
-def test_ranges_masked_updates_and_model_of_protocol_2_are_as_specified(tmp_path: Path, privacy: Any) -> None:
+def test_ranges_masked_updates_and_model_are_as_specified(tmp_path: Path, privacy: Any) -> None:
     rng, scales = np.random.default_rng(0), {"a": 1e-6, "b": 0.0, "c": 3e3}
     base = {name: rng.normal(0, scale or 1, 50).astype(np.float32) for name, scale in scales.items()}
     trained = {

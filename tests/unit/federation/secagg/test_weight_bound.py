@@ -1,7 +1,6 @@
 """The bound on a sum's total weight."""
 
 from contextlib import nullcontext
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,12 +10,11 @@ from appliance.protocol.settings import Aggregation, Privacy
 from tests.unit.federation.secagg.plain_sum import PlainSum
 
 
-@pytest.mark.parametrize(("protocol", "rows", "is_valid"), [(3, 100, True), (3, 101, False), (2, 101, True)])
-def test_weight_above_most_samples_is_invalid_from_protocol_3(protocol, rows, is_valid):
+@pytest.mark.parametrize(("rows", "is_valid"), [(100, True), (101, False)])
+def test_weight_above_most_samples_is_invalid(rows, is_valid):
     base = {"weight": np.zeros(4, np.float32)}
     updates = [({"weight": np.ones(4, np.float32)}, count) for count in (100, 100, rows)]
     total = PlainSum(base, updates, Privacy("sum", site_metrics="shared")).total()
     capped = PlainSum(base, updates, Privacy("sum"), aggregation=Aggregation(most_samples=100))
-    capped.layout.plan = replace(capped.layout.plan, protocol=protocol)
     with nullcontext() if is_valid else pytest.raises(InvalidSumError):
         assert capped.decode(total).samples == 200 + rows

@@ -207,9 +207,9 @@ def test_protocol_2_records_nothing_new():
     assert log.studies.current.lineage.head.is_unaccounted is UNSET
 
 
-@pytest.mark.parametrize(("protocol", "spent"), [(2, 0.0), (3, 0.8)])
-def test_rollback_keeps_the_epsilon_of_its_discarded_sum(protocol, spent):
-    log = SummedStudy(protocol, epsilon=1.0)
+def test_rollback_keeps_the_epsilon_of_its_discarded_sum():
+    spent = 0.8
+    log = SummedStudy(3, epsilon=1.0)
     log.commit_sum()
     log.studies.masked_sum = replace(log.studies.masked_sum, epsilon=0.8)
     round_ = RoundState(log.plan, 0.0, 60.0, rollback=RollbackTarget(log.plan.head, "invalid"))

@@ -36,7 +36,7 @@ class SummedStudy(Log):
 
     def commit_sum(self, *accuracies: float, members: tuple[str, ...] = SITES) -> bool:
         """Commit a masked sum. ``accuracies``: what each site reports of the base model."""
-        plan, reports = self.plan, {} if self.plan.has_protocol_2_rules else UNSET
+        plan, reports = self.plan, {} if self.studies.protocol > 1 else UNSET
         if plan.study.privacy.shares_site_metrics:
             metrics = [Metrics(each, 1 - each, 1000) for each in accuracies] or [None] * len(members)
             reports = {site: SiteReport(100, each) for site, each in zip(members, metrics, strict=True)}
@@ -49,7 +49,7 @@ class SummedStudy(Log):
         plan, restored = self.plan, Studies.decode(self.studies.encode())
         entry = GlobalModel("s", plan.head.version + 1, plan.round, 1, "node0", plan.base, plan.base, 4, 0, 0, 0.0)
         entry = msgspec.structs.replace(
-            entry, study_digest=self.state.digest if plan.has_protocol_2_rules else UNSET, **changes
+            entry, study_digest=self.state.digest if self.studies.protocol > 1 else UNSET, **changes
         )
         assert self.studies.apply_model(entry)
         assert restored.apply_model(entry)

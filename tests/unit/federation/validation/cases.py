@@ -54,6 +54,7 @@ from appliance.protocol.secagg_messages import Cohort
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question, Transcript
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.memberships import make_membership
 from tests.unit.federation.validation.anchored_log import (
     anchored,
@@ -108,7 +109,7 @@ def verdict(*entries, **state):
 def find_objection(
     *entries,
     members=FOUR,
-    protocol=2,
+    protocol=PROTOCOL_VERSION,
     before=(),
     is_bootstrap=False,
     update_counts=(),
@@ -140,7 +141,7 @@ def find_objection(
     return objection
 
 
-def upgrade(nodes="abcd", protocol=2, term=1, **others):
+def upgrade(nodes="abcd", protocol=PROTOCOL_VERSION, term=1, **others):
     return ProtocolUpgrade(protocol, {node: signed(node, AcceptProtocol(protocol, term)) for node in nodes} | others)
 
 
@@ -202,9 +203,7 @@ def masked(sum_cohort, **changes):
         4,
         absent,
     )
-    return replace(
-        MaskedSum(*fields, reports=sum_cohort.committed_reports).for_question(sum_cohort.question), **changes
-    )
+    return replace(MaskedSum(*fields, reports=sum_cohort.reports or {}).for_question(sum_cohort.question), **changes)
 
 
 def unmasked(round_, **changes):
@@ -264,7 +263,7 @@ BETTER = replace(GOOD, accuracy=0.95)
 VOTED_BACK = rollback(
     4, 2, judged=BAD, is_better=False, because="3 of 3 sites found version 3 much worse than version 2"
 )
-BOOTSTRAP = {"protocol": 1, "bootstrap_protocol": 2}
+BOOTSTRAP = {"protocol": 1}
 
 
 ANALYSIS = Study("s", task=TaskSettings("statistics", kind="analysis"), privacy=Privacy("sum"))
@@ -314,7 +313,7 @@ DELETE = SetStudyState("s", "delete")
 
 
 def named_case(expected, *entries, before=NAMED_BEGUN, **state):
-    return case(expected, *entries, before=before, protocol=3, **state)
+    return case(expected, *entries, before=before, **state)
 
 
 def starting(members):
@@ -327,25 +326,20 @@ VARIANTS_APPROVAL = SetApproval("s", NAMED.digest, True, variants=2)
 
 CASES = {
     # Variants
-    "start as a variant of no study": case(INVALID, signed("a", FALSE_VARIANT), protocol=4),
-    "approval of variants": case(VALID, signed("d", VARIANTS_APPROVAL), before=NAMED_BEGUN, protocol=4),
+    "start as a variant of no study": case(INVALID, signed("a", FALSE_VARIANT)),
+    "approval of variants": case(VALID, signed("d", VARIANTS_APPROVAL), before=NAMED_BEGUN),
     "allowed arguments without variants": case(
         INVALID,
         signed("d", replace(VARIANTS_APPROVAL, variants=0, allowed_arguments={"--lr": ("1",)})),
         before=NAMED_BEGUN,
-        protocol=7,
     ),
     "approval of a sweep": case(
         VALID,
         signed("d", replace(VARIANTS_APPROVAL, allowed_arguments={"--lr": ("1",)})),
         before=NAMED_BEGUN,
-        protocol=7,
     ),
-    "refusal with variants": case(
-        INVALID, signed("d", replace(VARIANTS_APPROVAL, approves=False)), before=NAMED_BEGUN, protocol=4
-    ),
+    "refusal with variants": case(INVALID, signed("d", replace(VARIANTS_APPROVAL, approves=False)), before=NAMED_BEGUN),
     # A study's own sites
-    "named sites before protocol 3": case(INVALID, NAMED_START),
     "start with the members": named_case(VALID, starting(ALL), before=()),
     "start with fewer members": named_case(INVALID, starting(ALL[:3]), before=()),
     "beginning once all sites have decided": named_case(
@@ -362,9 +356,8 @@ CASES = {
     "withdrawal by the member that started it": named_case(VALID, signed("a", DELETE), before=[NAMED_START]),
     "rollback request of a named site": named_case(VALID, signed("b", AuthorizeRollback(REQUEST, NAMED.digest, 0))),
     "rollback request of another member": named_case(INVALID, signed("a", AuthorizeRollback(REQUEST, NAMED.digest, 0))),
-    "data report": case(VALID, signed("b", REPORT), before=NAMED_BEGUN, protocol=4),
-    "data report of another member": case(INVALID, signed("a", REPORT), before=NAMED_BEGUN, protocol=4),
-    "data report before protocol 4": named_case(INVALID, signed("b", REPORT)),
+    "data report": case(VALID, signed("b", REPORT), before=NAMED_BEGUN),
+    "data report of another member": case(INVALID, signed("a", REPORT), before=NAMED_BEGUN),
     "sum of an analysis": case(VALID, masked(ASKING), before=ANALYSIS_STARTED, cohort=ASKING),
     "sum of an analysis without its question": case(
         INVALID, replace(masked(replace(ASKING, encoding=2)), roster=ASKING.id), before=ANALYSIS_STARTED, cohort=ASKING
@@ -390,7 +383,6 @@ CASES = {
     "unsigned request of version 0.1": case(INVALID, CommittedChange(REQUEST, "a", 0.0, PAUSE)),
     "unreadable data": case(INVALID, Entry(1, 1, "data", b"x")),
     "multi-label study": case(VALID, MULTI_LABEL),
-    "multi-label study before the upgrade": case(INVALID, MULTI_LABEL, protocol=1),
     # Membership
     "initial membership": case(VALID, FOUR, is_bootstrap=True, **BOOTSTRAP),
     "different initial membership": case(INVALID, make_membership("abc"), is_bootstrap=True),
@@ -399,20 +391,13 @@ CASES = {
     "requested addition": case(VALID, signed("c", AddMember("e", "host")), WITH_LEARNER),
     "addition at another address": case(INVALID, signed("c", AddMember("e", "other")), WITH_LEARNER),
     "unrequested addition": case(INVALID, WITH_LEARNER),
-    "unrequested addition before the upgrade": case(VALID, WITH_LEARNER, protocol=1),
-    "addition before the bootstrap protocol": case(INVALID, WITH_LEARNER, **BOOTSTRAP),
+    "unrequested addition before the upgrade": case(INVALID, WITH_LEARNER, protocol=1),
     "second addition with one request": case(
         INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER, signed("c", RemoveMember("e")), FOUR, WITH_LEARNER
     ),
     "addition as a voter": case(INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER.with_promoted("e")),
     "requested promotion": case(VALID, signed("e", Promote()), WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER),
     "unrequested promotion": case(INVALID, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, live={"e"}),
-    "promotion of a live node before the upgrade": case(
-        VALID, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, protocol=1, live={"e"}
-    ),
-    "promotion of a silent node before the upgrade": case(
-        UNVERIFIED, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, protocol=1
-    ),
     "removal requested by the member": case(VALID, signed("d", RemoveMember("d")), make_membership("abc")),
     "removal requested by two": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), make_membership("abc")),
     "removal requested by one": case(INVALID, signed("a", RemoveMember("d")), make_membership("abc")),
@@ -478,7 +463,7 @@ CASES = {
     "request under the former shared CA": anchored_case(INVALID, PAUSE_REQUEST, members=MIGRATION),
     "request to add a node without an anchor": anchored_case(INVALID, *asked("a", AddMember("e", "host"))),
     "admission request under a shared CA": case(INVALID, signed("d", REPLACE), members=make_membership("d")),
-    "admission request before the upgrade": anchored_case(INVALID, *asked("a", ADMIT), protocol=1),
+    "admission request before the upgrade": anchored_case(VALID, *asked("a", ADMIT), protocol=1),
     "admission request of a learner": anchored_case(INVALID, *asked("e", REPLACE), members=ADMITTED),
     "admission request for a member": anchored_case(INVALID, *asked("a", replace(REPLACE, replaces=False))),
     "replacement request for a non-member": anchored_case(INVALID, *asked("a", replace(ADMIT, replaces=True))),
@@ -506,15 +491,13 @@ CASES = {
     ),
     "update request for an anchor under a shared CA": case(INVALID, signed("d", UpdateMember(NEW_KEY))),
     "update request without a change": anchored_case(INVALID, *asked("d", UpdateMember(record("d")))),
-    "update request before the upgrade": case(INVALID, signed("d", UpdateMember(MOVED)), protocol=1),
+    "update request before the upgrade": case(VALID, signed("d", UpdateMember(MOVED)), protocol=1),
     "too many update requests": anchored_case(
         INVALID, *asked("d", UpdateMember(NEW_KEY)), update_counts={"d": MAX_UPDATES}
     ),
     "demotion request of the last voter": anchored_case(INVALID, *asked("a", Demote()), members=anchored("a")),
-    "too many demotion requests": anchored_case(
-        INVALID, *asked("d", Demote()), protocol=3, demotion_counts={"d": MAX_DEMOTIONS}
-    ),
-    "demotion request before the upgrade": case(INVALID, signed("d", Demote()), protocol=1),
+    "too many demotion requests": anchored_case(INVALID, *asked("d", Demote()), demotion_counts={"d": MAX_DEMOTIONS}),
+    "demotion request before the upgrade": case(VALID, signed("d", Demote()), protocol=1),
     "second migration request": anchored_case(INVALID, *asked("a", AcceptAnchors(MIGRATION.key))),
     "request with the last sequence number": anchored_case(INVALID, signed_under("c", "c", PAUSE, 2**62 - 1)),
     # Requests
@@ -524,10 +507,8 @@ CASES = {
     "request with a revoked certificate": case(UNVERIFIED, PAUSE_REQUEST, is_current=lambda _: False),
     "upgrade with a revoked certificate": case(UNVERIFIED, upgrade(), protocol=1, is_current=lambda _: False),
     "replayed request": case(INVALID, PAUSE_REQUEST, PAUSE_REQUEST),
-    "request that 0.2 can't read": case(INVALID, AUTHORIZED, protocol=1),
-    "signed addition before the upgrade": case(INVALID, signed("c", AddMember("e", "host")), protocol=1),
-    "request before the bootstrap protocol": case(INVALID, PAUSE_REQUEST, **BOOTSTRAP),
-    "protocol signature as a request": case(INVALID, signed("c", AcceptProtocol(2, 1))),
+    "signed addition before the upgrade": case(VALID, signed("c", AddMember("e", "host")), protocol=1),
+    "protocol signature as a request": case(INVALID, signed("c", AcceptProtocol(PROTOCOL_VERSION, 1))),
     "promotion request of a voter": case(INVALID, signed("c", Promote())),
     # Protocol upgrade
     "upgrade": case(VALID, upgrade(), AUTHORIZED, protocol=1),
@@ -536,15 +517,27 @@ CASES = {
     "upgrade without a voter": case(INVALID, upgrade("abc"), protocol=1),
     "upgrade without a learner": case(INVALID, upgrade(), protocol=1, members=WITH_LEARNER),
     "upgrade with signatures of another term": case(INVALID, upgrade(term=0), protocol=1),
-    "upgrade with an invalid signature": case(INVALID, upgrade(d=signed("d", AcceptProtocol(2, 1), b"")), protocol=1),
-    "upgrade with another node's signature": case(INVALID, upgrade(d=signed("a", AcceptProtocol(2, 1))), protocol=1),
+    "upgrade with an invalid signature": case(
+        INVALID, upgrade(d=signed("d", AcceptProtocol(PROTOCOL_VERSION, 1), b"")), protocol=1
+    ),
+    "upgrade with another node's signature": case(
+        INVALID, upgrade(d=signed("a", AcceptProtocol(PROTOCOL_VERSION, 1))), protocol=1
+    ),
     "upgrade with a timestamp": case(
-        INVALID, upgrade(d=msgspec.structs.replace(signed("d", AcceptProtocol(2, 1)), at=1.0)), protocol=1
+        INVALID,
+        upgrade(d=msgspec.structs.replace(signed("d", AcceptProtocol(PROTOCOL_VERSION, 1)), at=1.0)),
+        protocol=1,
     ),
     "bootstrap protocol": case(VALID, upgrade(""), PAUSE_REQUEST, **BOOTSTRAP),
-    "other bootstrap protocol": case(INVALID, upgrade(""), protocol=1, bootstrap_protocol=3),
-    "bootstrap protocol that is not configured": case(INVALID, upgrade(""), protocol=1),
     "bootstrap protocol in a running cluster": case(INVALID, upgrade(""), before=STARTED, **BOOTSTRAP),
+    "unsigned upgrade of a cluster without studies": case(INVALID, upgrade(""), protocol=7),
+    "upgrade to an earlier protocol": case(INVALID, upgrade(protocol=7), protocol=6),
+    "pause before the upgrade": case(VALID, PAUSE_REQUEST, before=STARTED, protocol=7),
+    "refusal before the upgrade": case(VALID, REFUSAL, before=STARTED, protocol=7),
+    "start before the upgrade": case(UNVERIFIED, MULTI_LABEL, protocol=7),
+    "rollback request before the upgrade": case(UNVERIFIED, AUTHORIZED, before=TRAINED, protocol=7),
+    "model before the upgrade": case(UNVERIFIED, NEXT, before=TRAINED, protocol=7),
+    "sum before the upgrade": case(UNVERIFIED, masked(cohort()), before=STARTED, cohort=cohort(), protocol=7),
     # Sealed rounds
     "study from its start": case(VALID, *TRAINED, NEXT),
     "other initial model": case(INVALID, TRAINED[0], model(0, digest=DIGESTS[5])),
@@ -552,9 +545,6 @@ CASES = {
     "times within the duration": case(VALID, replace(NEXT, duration_s=3.0, times=RoundTimes(1.0, 2.0)), before=TRAINED),
     "times beyond the duration": case(
         INVALID, replace(NEXT, duration_s=2.0, times=RoundTimes(1.0, 2.0)), before=TRAINED
-    ),
-    "field that 0.2 can't read": case(
-        INVALID, replace(NEXT, study_digest=SEALED_STUDY.digest), before=TRAINED, protocol=1
     ),
     "model of an unknown study": case(INVALID, model(0)),
     "model of a deleted study": case(INVALID, signed("c", SetStudyState("s", "delete")), NEXT, before=TRAINED),
@@ -573,24 +563,19 @@ CASES = {
         INVALID,
         rollback(2, 0, round=3, request=REQUEST, because=OPERATOR_ROLLBACK_REASON, judged=GOOD),
         before=[*LAST, FINAL],
-        protocol=1,
     ),
     # Rollbacks
     "requested rollback": case(VALID, AUTHORIZED, REQUESTED_ROLLBACK, before=TRAINED),
     "unrequested rollback": case(INVALID, REQUESTED_ROLLBACK, before=TRAINED),
-    "unrequested rollback before the upgrade": case(VALID, REQUESTED_ROLLBACK, before=TRAINED, protocol=1),
     "rollback to another version": case(
         INVALID, AUTHORIZED, replace(REQUESTED_ROLLBACK, digest=DIGESTS[1], rolled_back_to=1), before=TRAINED
     ),
-    "rollback to a later version": case(
-        INVALID, replace(REQUESTED_ROLLBACK, rolled_back_to=7), before=TRAINED, protocol=1
-    ),
+    "rollback to a later version": case(INVALID, replace(REQUESTED_ROLLBACK, rolled_back_to=7), before=TRAINED),
     "repeated rollback": case(
         INVALID,
         REQUESTED_ROLLBACK,
         replace(REQUESTED_ROLLBACK, version=4, round=4, base=DIGESTS[0]),
         before=TRAINED,
-        protocol=1,
     ),
     "rollback to the best model": case(VALID, TO_BEST, before=TRAINED),
     "rollback to a model that is not the best": case(
@@ -605,9 +590,6 @@ CASES = {
     "sum of an earlier term's cohort": case(INVALID, masked(STALE), before=STARTED, cohort=STALE),
     "sum of a stopped study": case(INVALID, STOP, masked(cohort()), before=STARTED, cohort=cohort()),
     "model of a sum from before the stop": case(VALID, STOP, unmasked(1), before=MASKED, unmasked=unmask_result(1)),
-    "rollback of a leader of 0.2, without members": case(
-        VALID, replace(SUM_TO_BEST, members=0), before=FOURTH, unmasked=unmask_result(4, BAD), protocol=1
-    ),
     "second sum of a round": case(INVALID, masked(cohort()), before=MASKED, cohort=cohort()),
     "sum with too few share holders": case(INVALID, masked(FEW), before=STARTED, cohort=FEW),
     "sum with other members": case(INVALID, masked(cohort(), members=ALL), before=STARTED, cohort=cohort()),
@@ -651,21 +633,15 @@ CASES = {
     "rollback with invented metrics": case(INVALID, SUM_TO_BEST, before=FOURTH, unmasked=unmask_result(4, GOOD)),
     "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS, waited_s=600.0),
     "sum abandoned at the deadline": case(VALID, ABANDONED, before=MASKED, waited_s=600.0),
-    "other base at the deadline": case(VALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0, protocol=1),
-    "other base before the deadline": case(UNVERIFIED, OTHER_BASE, before=AFTER_ABANDONED_SUM, protocol=1),
-    "other base after the upgrade": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
+    "other base at the deadline": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
     "second sum of the same sites": case(VALID, masked(SAME_SITES), before=AFTER_ABANDONED_SUM, cohort=SAME_SITES),
     "second sum of other sites": case(INVALID, masked(OTHER_SITES), before=AFTER_ABANDONED_SUM, cohort=OTHER_SITES),
     "second sum without a silent site": case(INVALID, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C),
     "second sum without a site that refused": case(
         VALID, REFUSAL, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C
     ),
-    "second sum without a site that refused, before the upgrade": case(
-        INVALID, REFUSAL, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C, protocol=1
-    ),
     "final evaluation skipped at the deadline": case(VALID, SKIPPED, before=LAST, waited_s=600.0),
     "final evaluation skipped before the deadline": case(UNVERIFIED, SKIPPED, before=LAST),
-    "final evaluation skipped before the upgrade": case(INVALID, SKIPPED, before=LAST, waited_s=600.0, protocol=1),
     "sum that hides its encoding": case(
         INVALID, masked(cohort(encoding=2), reports=msgspec.UNSET), before=STARTED, cohort=cohort(encoding=2)
     ),

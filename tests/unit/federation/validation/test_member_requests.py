@@ -160,20 +160,17 @@ def test_updates_are_limited_until_majority_replaces_record():
     assert log.ask("a", UpdateMember(record("a", host="other")))
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
-def test_demotions_are_limited_from_protocol_3_until_majority_replaces_record(protocol):
+def test_demotions_are_limited_until_majority_replaces_record():
     log = AnchoredLog(anchored("abc"))
-    log.studies.protocol = protocol
     for _ in range(MAX_DEMOTIONS):
         demote(log, "a")
         assert log.ask("a", Demote())  # as after a restart during the restore
         assert log.ask("a", Promote())
         assert log.append(log.membership.with_promoted("a"))
-    assert (b"demotion_counts" in log.studies.encode()) == (protocol == 3)
     log.studies = log.studies.decode(log.studies.encode())
     assert log.ask("a", UpdateMember(new := record("a", host="other")))
     assert log.append(log.membership.with_record("a", new))
-    assert log.ask("a", Demote()) == (protocol == 2)
+    assert not log.ask("a", Demote())
     execute(log, "bc", AdmitMember("a", record("a"), replaces=True))
     demote(log, "a")
 

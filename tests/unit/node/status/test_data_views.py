@@ -17,7 +17,7 @@ LOG_OF_B = {"c": {"of": "b", "transform": "log"}}
 
 
 def data_view(log):
-    return with_data(study(), log.state, protocol=4).data
+    return with_data(study(), log.state, studies={}).data
 
 
 def validation_set(options):
@@ -87,6 +87,6 @@ def test_shared_notes_omit_what_only_this_site_knows():
     log = ChangingStudy()
     assert log.report(validation=False)
     own = DataReport(state=DataState(), warnings=("a warning about /srv/table.csv",))
-    view = with_data(study(), log.state, protocol=4, own=own)
+    view = with_data(study(), log.state, studies={}, own=own)
     assert view.shared_notes == data_view(log).notes
     assert view.notes == [*view.shared_notes, *own.warnings]

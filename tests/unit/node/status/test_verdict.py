@@ -64,7 +64,6 @@ changes = st.one_of(
         [
             _status_change(leader=None),
             _status_change(is_member=False),
-            _status_change(protocol=1),
             _status_change(voters=list(NODES[:2])),
             _status_change(faults=["data: the study digits has a constant column: check it"], fault_areas=["data"]),
             _status_change(
