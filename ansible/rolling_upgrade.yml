@@ -1,7 +1,8 @@
 # Upgrades all nodes one at a time, each only while the cluster can spare a node. The target is the repository's latest
 # version, or p2pfl_node_version, which may also be older. If the two versions can't communicate, upgrade all nodes at
 # once: -e p2pfl_node_at_once=100%
-# With -e p2pfl_node_finalize=true it then finalizes the upgrade, after which no node can be downgraded.
+# After the last node, the leader commits the upgrade, and no node can be downgraded. If that would end a study, it needs
+# -e p2pfl_node_finalize=true.
 - name: Back up the cluster before upgrading all nodes at once
   import_playbook: backup.yml
   when: p2pfl_node_at_once | default(1) | string == "100%"

@@ -88,7 +88,7 @@ CAUSES: dict[Cause | None, Problem] = {
     ),
     "release": _path_problem(
         kind="release",
-        line="it runs a release from before the finalized upgrade",
+        line="it runs an earlier release",
         remedy="Upgrade p2pfl-node and its trainer on {node}.",
     ),
 }

@@ -190,8 +190,7 @@ CONFLICTING_VOTES = _fault_with_advice(
 
 _RESTORED = "this node was restored from a backup, and does not vote until the others have made it a learner."
 _RESTORED_ADVICE = (
-    "That needs protocol 2 or later, and a leader. If this lasts although other members have a leader, join with a new "
-    "export from one of them."
+    "That needs a leader. If this lasts although other members have a leader, join with a new export from one of them."
 )
 
 
@@ -299,8 +298,8 @@ OTHER_ANCHOR = _anchor_fault(
 NEW_INTERMEDIATE = _anchor_fault(
     finding="the cluster has not committed the intermediate CA of this node's certificate",
     command="p2pfl-node member create --replace",
-    advice="If this lasts, run p2pfl-node pki install again, which names the cause. Before the cluster's upgrade is "
-    "finalized, a majority must replace the anchor instead",
+    advice="If this lasts, run p2pfl-node pki install again, which names the cause. If it can't, a majority must replace "
+    "the anchor",
 )
 CRL_TOO_LARGE = _anchor_fault(
     "a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it"

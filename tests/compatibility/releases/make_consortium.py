@@ -23,7 +23,9 @@ import sys
 import tarfile
 from pathlib import Path
 
+import torch
 from PIL import Image
+from safetensors.torch import save_file
 
 from appliance.common.ids import NodeName
 from appliance.config.cluster_file import read_cluster_file
@@ -31,6 +33,7 @@ from appliance.evidence import check
 from appliance.federation.storage.updates import UpdateStore
 from appliance.node.membership.member_config import edit_document
 from appliance.protocol.operator_requests import SetStudyState
+from p2pfl_node import declare_operators
 from tests.compatibility.releases.make_stored import TIMEOUT_S, strip_owner
 from tests.compatibility.releases.stored import (
     HOLDERS,
@@ -484,14 +487,8 @@ def _write_scans(folder: Path, rng: random.Random) -> None:
 
 def _write_backbone(path: Path) -> None:
     """Write random weights with only two values in each convolution, which compress well."""
-    # test_mixed_releases.py imports this module, and needs no PyTorch in its own process.
-    import torch  # noqa: PLC0415
-    from safetensors.torch import save_file  # noqa: PLC0415
-
-    from p2pfl_node import declare_operators  # noqa: PLC0415
-
     declare_operators()
-    import torchvision  # noqa: PLC0415
+    import torchvision  # noqa: PLC0415 - its import needs the operators
 
     torch.manual_seed(0)
     state = torchvision.models.shufflenet_v2_x0_5().state_dict()

@@ -209,9 +209,8 @@ MESSAGES: dict[str, list[Message]] = {
             training=("node3",),
             kind="judge",
         ),
-        Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES),
         ModelProposal(cluster="c", leader="node0", term=3, round=7, version=7, digest=DIGEST, kind="opened"),
-        Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES, encoding=2, reports=REPORTS),
+        Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES, reports=REPORTS, owners=NAMES),
         Cohort("c", "node0", 3, "loans", DIGEST, 7, 1, DIGEST, NAMES, NAMES, NAMES, owners=NAMES),
     ],
     "to leader": [

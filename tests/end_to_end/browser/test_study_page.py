@@ -200,14 +200,13 @@ async def test_study_page_shows_what_applies(typical: ConsolePage, name: str, sh
 
 
 @pytest.mark.release
-async def test_study_page_explains_what_protocol_1_lacks(browser: Browser) -> None:
+async def test_study_page_explains_rounds_without_times(browser: Browser) -> None:
     node = StudiesNode()
     untimed = {"training_s": None, "transfer_s": None, "waiting_s": None}
     node.put(LOANS, [replace(each, **untimed) for each in history(3, scenes.classification_metrics)])
-    node.publish(protocol=1)
+    node.publish()
     async with open_node(browser, node, "/study/loans") as view:
-        for card in ("#by-site", "#by-class", "#timing"):
-            await expect(view.page.locator(card)).to_contain_text("member finalize")
+        await expect(view.page.locator("#timing")).to_contain_text("not broken down")
         assert await view.page.locator("#timing rect").count() == 3
 
 

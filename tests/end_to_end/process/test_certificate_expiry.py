@@ -1,6 +1,5 @@
 """Real nodes with their own trust anchors, while the leader's certificate expires and is renewed under a new CA."""
 
-import json
 import os
 import subprocess
 import sys
@@ -15,7 +14,6 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.cluster.pki.identity import read_certificate
 from appliance.evidence import check
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.site.client import SOCKET
 from p2pfl_node import Node
 from tests.corporate_ca import CorporateCA, pem
@@ -34,14 +32,13 @@ def run(name: str, line: str) -> str:
     return result.output
 
 
-def found(cleanup: ExitStack, authorities: dict[str, CorporateCA], protocol: int) -> dict[str, NodeProcess]:
+def found(cleanup: ExitStack, authorities: dict[str, CorporateCA]) -> dict[str, NodeProcess]:
     for name, ca in authorities.items():
         create = f"member create {name} --host 127.0.0.1 --mesh-port {free_ports(3)}"
         run(name, f"{create} --csr")
         Path("issued.pem").write_bytes(pem(ca.issue(Path(name, f"{name}.csr").read_bytes()), *ca.chain))
         run(name, f"{create} --certificate issued.pem")
     run("a", "member found loans " + " ".join(f"{name}/{name}.member.json" for name in NAMES))
-    Path(CLUSTER_FILE).write_text(json.dumps(json.loads(Path(CLUSTER_FILE).read_text()) | {"protocol": protocol}))
     nodes = {}
     for name in NAMES:
         run(name, f"member join {CLUSTER_FILE} --data digits --accept all")
@@ -67,12 +64,12 @@ def find_kinds(node: NodeProcess) -> set[str]:
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(("is_stopped", "protocol"), [(False, PROTOCOL_VERSION), (True, PROTOCOL_VERSION), (True, 2)])
-def test_expired_leader_is_replaced_and_renewed_under_a_new_intermediate(tmp_path, monkeypatch, is_stopped, protocol):
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_expired_leader_is_replaced_and_renewed_under_a_new_intermediate(tmp_path, monkeypatch, is_stopped):
     monkeypatch.chdir(tmp_path)
     authorities = {name: CorporateCA.create(name, intermediates=1) for name in NAMES}
     with ExitStack() as cleanup:
-        nodes = found(cleanup, authorities, protocol)
+        nodes = found(cleanup, authorities)
         until(lambda: all((status := each.status()) and status.ready for each in nodes.values()), "ready", within_s=90)
         study = {"name": "s", "task": {"name": "own", "data": "digits"}, "rounds": {"interval_s": 0.5}}
         Node(Path("a/node.toml")).start(study | {"privacy": {"exchange": "sum"}})
@@ -97,12 +94,6 @@ def test_expired_leader_is_replaced_and_renewed_under_a_new_intermediate(tmp_pat
         run(name, "pki install new.pem")
         if is_stopped:
             leader.start()
-        if protocol < PROTOCOL_VERSION:  # nodes of release 0.3 would reject its request, so it must stay out
-            until(lambda: leader.status() and "fault-trust anchor" in find_kinds(leader), "the remedy", within_s=60)
-            until(lambda: "new intermediate CA" in other.log(), "a peer rejects it")
-            wait_for_updates(other, 3)
-            assert other.api.status().peers[name] == "down"
-            return
         until(lambda: other.api.members().changes, "the new intermediate is committed", within_s=60)
         wait_for_updates(other, 4)
         until(lambda: not leader.api.status().faults, "the node has no fault")

@@ -12,7 +12,7 @@ from appliance.cli.main import main
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import Data
 from appliance.study_setup.study_file import load_study, read_initial_model, render_study, study_from_mapping
-from p2pfl_node import Node, OperatorError
+from p2pfl_node import Node
 from tests.end_to_end.process.cluster import plan
 from tests.end_to_end.process.waiting import until
 
@@ -30,11 +30,9 @@ def make_study(name, last=0, initial=None, **options):
     }
 
 
-@pytest.mark.ci_cases("2")
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_model_is_accepted_only_with_its_own_columns(make_cluster, tmp_path, protocol):
-    cluster = make_cluster(replace(plan(1), protocol=protocol))
+def test_model_is_accepted_only_with_its_own_columns(make_cluster, tmp_path):
+    cluster = make_cluster(plan(1))
     node, table = cluster["node0"], tmp_path / "rows.csv"
     values = np.random.default_rng(0).normal(size=(400, 2))
     table.write_text("age,weight,sick\n" + "".join(f"{a},{b},{'yes' if a > b else 'no'}\n" for a, b in values))
@@ -54,17 +52,13 @@ def test_model_is_accepted_only_with_its_own_columns(make_cluster, tmp_path, pro
     trained, file = run(make_study("first", last=1)), tmp_path / "model.safetensors"
     assert command("model", "export", trained.version, "--out", file).exit_code == 0
     assert compute_digest(file.read_bytes()) == trained.digest
-    assert (read_schema(file.read_bytes()) is not None) == (protocol == 2)
+    assert read_schema(file.read_bytes()) is not None
     assert json.loads((tmp_path / "model.safetensors.json").read_text())["schema"]["numbers"] == ["age", "weight"]
 
     classes = command("model", "list", "--classes")
-    assert classes.exit_code == (0 if protocol == 2 else 1)
-    if protocol == 2:
-        row = next(line.split() for line in classes.output.splitlines() if line.startswith("yes"))
-        assert float(row[2]) == pytest.approx(100 * trained.metrics.sensitivity, abs=0.06)
-    else:
-        with pytest.raises(OperatorError, match="protocol 2"):
-            client.start(make_study("grouped", last=1, split={"group": "age"}))
+    assert classes.exit_code == 0
+    row = next(line.split() for line in classes.output.splitlines() if line.startswith("yes"))
+    assert float(row[2]) == pytest.approx(100 * trained.metrics.sensitivity, abs=0.06)
 
     study_file = tmp_path / "swapped.toml"
     study_file.write_text(render_study(study_from_mapping(make_study("swapped", initial=str(file)))))

@@ -4,7 +4,6 @@ import csv
 import json
 import os
 import random
-import re
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -21,21 +20,6 @@ from tests.end_to_end.stories import HIDDEN_LIBRARIES
 WITHIN_S = 120.0
 """Generous: each step takes seconds, but other tests may run in parallel."""
 COMPARED_FIELDS = ("version", "round", "digest", "base", "updates", "samples")
-STUDY = """name = "loans"
-training = { batch_size = 50 }
-rounds = { last = 200, interval_s = 0.5 }
-PRIVACY
-
-[task]
-name = "tabular"
-data = "loans"
-
-[task.options]
-label = "repaid"
-classes = ["no", "yes"]
-numbers = ["income", "debt"]
-hidden = [4]
-"""
 
 
 class Node:
@@ -52,9 +36,8 @@ class Node:
         self._version = next(iter(code))
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self, version: str, *, with_trainer: bool = False) -> None:
+    def start(self, version: str, *options: str) -> None:
         self._version = version
-        options = () if with_trainer else ("--no-trainer",)
         self._process = spawn("run", *options, code=self._code[version], file=self.file, log=self.log)
         status = until(lambda: self.get("/v1/status"), f"{self.folder.name} responds", within_s=WITHIN_S)
         assert status["version"] == version
@@ -64,10 +47,15 @@ class Node:
         self._process.terminate()
         assert self._process.wait(WITHIN_S) == 0
 
-    def kill(self) -> None:
-        if self._process is not None:
+    def close(self) -> None:
+        """End the node and its trainer, also after a failure."""
+        if self._process is None:
+            return
+        self._process.terminate()
+        try:
+            self._process.wait(WITHIN_S)
+        finally:
             self._process.kill()
-            self._process.wait()
 
     @property
     def file(self) -> Path:
@@ -96,11 +84,6 @@ class Node:
     def leader(self) -> NodeName | None:
         status: dict[str, Any] = self.get("/v1/status") or {}
         return status.get("leader")
-
-    def route_to(self, other: NodeName) -> str:
-        """Return this node's route to a peer, or the reason why there is none."""
-        status: dict[str, Any] = self.get("/v1/status") or {"network": {}}
-        return str(status["network"].get("ways", {}).get(other, ""))
 
     @property
     def lineage(self) -> list[dict[str, Any]]:
@@ -139,8 +122,8 @@ def in_parallel(nodes: Sequence[Node], action: Callable[[Node], object]) -> None
         list(pool.map(action, nodes))
 
 
-def prepare_site(node: Node, rng: random.Random, limit: str) -> None:
-    """Give a site a table and an optional privacy limit, and make it require approval of studies."""
+def prepare_site(node: Node, rng: random.Random) -> None:
+    """Give a site a table, and make it require approval of studies."""
     with (node.folder / "loans.csv").open("w", newline="") as file:
         table = csv.writer(file)
         table.writerow(["income", "debt", "repaid"])
@@ -152,22 +135,5 @@ def prepare_site(node: Node, rng: random.Random, limit: str) -> None:
         assert old in text
         text = text.replace(old, new)
     node.file.write_text(
-        f'{text}\n[data.loans]\nsource = "table"\npath = "loans.csv"\n{limit}\n[envelopes]\nrsa_bits = 2048\npool = 4\n'
+        f'{text}\n[data.loans]\nsource = "table"\npath = "loans.csv"\n[envelopes]\nrsa_bits = 2048\npool = 4\n'
     )
-
-
-def start_study(file: Path, nodes: Sequence[Node], name: str = "loans") -> None:
-    """Start the study on the first node, and approve it on the others."""
-
-    def is_started() -> bool:
-        try:
-            nodes[0].check_output("study", "start", file)
-        except AssertionError as error:
-            # Releases 0.1 and 0.2 use the second wording.
-            if not re.search("this site's trainer (is not running|does not run)", str(error)):
-                raise
-            return False  # the trainer is still importing PyTorch
-        return True
-
-    until(is_started, "the trainer runs", within_s=WITHIN_S)
-    in_parallel(nodes[1:], lambda node: node.check_output("study", "approve", name))

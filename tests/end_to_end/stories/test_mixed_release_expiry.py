@@ -13,8 +13,8 @@ from appliance.node.membership.member_identity import read_private_key
 from appliance.system.files import write_atomically
 from tests.compatibility.releases.released import has_code
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.mixed_cluster import NEW, OLD, RELEASE, MixedCluster
 from tests.end_to_end.stories.release_nodes import WITHIN_S, Node
-from tests.end_to_end.stories.test_mixed_releases import NEW, OLD, RELEASE, MixedCluster
 
 
 def install_certificate(node: Node, lifetime: timedelta) -> None:
@@ -43,8 +43,8 @@ def test_expired_leader_is_replaced_and_rejoins(tmp_path: Path, expiring: str, o
 
     with ExitStack() as stack:
         for node in nodes:
-            stack.callback(node.kill)
-            node.start(expiring if node is first else others)
+            stack.callback(node.close)
+            node.start(expiring if node is first else others, "--no-trainer")
         until(leads, f"{name} leads", within_s=WITHIN_S)
         install_certificate(first, timedelta(seconds=8))
         until(lambda: rest[0].get("/v1/status")["peers"][name] == "down", f"{name} is down", within_s=20)

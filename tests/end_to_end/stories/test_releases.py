@@ -3,6 +3,7 @@
 There are two clusters per release: ``clean`` was shut down, and ``killed`` got SIGKILL while an update was pending.
 """
 
+import contextlib
 import csv
 import json
 import re
@@ -22,8 +23,10 @@ from appliance.evidence import check
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.trainer.privacy.ledger import Ledger
 from tests.archives import DATA_FILTER
+from tests.compatibility.releases.replay import replay
 from tests.compatibility.releases.stored import (
     CONSORTIA,
+    HERE,
     HOLDERS,
     LATE_HOLDERS,
     MEMBERS,
@@ -56,9 +59,16 @@ options = { numbers = ["amount"], per_person = { id = "claim" }, analyses = [{ m
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
     release, name = request.param
     unpack(release, tmp_path)
-    stored = Cluster(tmp_path / name)
+    with running(tmp_path / name) as stored:
+        yield stored
+
+
+@contextlib.contextmanager
+def running(folder: Path) -> Iterator[Cluster]:
+    log = folder.with_name("log")
+    stored = Cluster(folder)
     stored.move_ports(free_ports(PORTS))
-    process = stored.start(tmp_path / "log")
+    process = stored.start(log)
     try:
         until(lambda: process.poll() is not None or stored.has_leader(), "a leader", within_s=90)
         yield stored
@@ -66,7 +76,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
         assert process.wait(ENDS_WITHIN_S) == 0
     finally:
         process.kill()
-        print((tmp_path / "log").read_text()[-5000:])  # shown if the test fails
+        print(log.read_text()[-5000:])  # shown if the test fails
 
 
 @pytest.mark.release
@@ -112,7 +122,22 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
-@pytest.mark.ci_cases("3f1efdde")
+@pytest.mark.ci_cases("sum-1")
+@pytest.mark.parametrize("name", ["sum-1", "upgraded", "sum-7"])
+def test_cluster_that_was_upgraded_or_killed_with_a_committed_sum_trains_on(name: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(HERE / "upgraded/6cb9b9b3.tar.xz", tmp_path, **DATA_FILTER)
+    studies = replay(tmp_path / name / "node1/state")
+    stored = [model.digest for model in studies.by_name["loans-on"].lineage.models]
+
+    with running(tmp_path / name) as cluster:
+        until(lambda: len(cluster.lineage("loans-on")) >= len(stored) + 2, "two more models", within_s=240, every_s=1)
+        models = cluster.lineage("loans-on")
+        assert [model["digest"] for model in models[: len(stored)]] == stored
+        assert {model["updates"] for model in models[len(stored) :]} == {len(MEMBERS)}
+        assert "UNSIGNED" not in cluster.call("evidence", "loans-on", "--out", tmp_path / "evidence.json")
+
+
+@pytest.mark.ci_cases("6cb9b9b3")
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
 def test_consortium_stored_by_release_loads_and_its_backup_restores(
     archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -125,6 +150,7 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
     is_from_0_5_on = "proposed" in expected
     is_from_0_6_on = "paused" in expected
     is_from_0_7_on = "federated" in expected
+    is_from_0_8_on = "personal" in expected
     if is_from_0_5_on:
         cluster.add_visits("node2", first_patient=2000)
 
@@ -142,9 +168,6 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
         train()
         if is_from_0_5_on:
             wait_until_new_rows_train(cluster, expected["running"])
-        if cluster.get("/v1/status")["protocol"] < PROTOCOL_VERSION:
-            cluster.call("member", "finalize")
-            train()
         assert {cluster.get("/v1/status", node)["protocol"] for node in MEMBERS} == {PROTOCOL_VERSION}
 
         contents = cluster.contents()
@@ -168,6 +191,9 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
         if is_from_0_7_on:
             check_paused_network_finishes(cluster, expected["network"])
             check_script_continues_with_kept_state(cluster, expected["federated"])
+        if is_from_0_8_on:
+            check_private_script_continues_within_its_budget(cluster, expected["private-script"])
+            check_sweep_approves_a_variant(cluster)
 
     for name, study in expected.items():
         assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
@@ -319,6 +345,23 @@ def check_script_continues_with_kept_state(cluster: Consortium, stored: dict[str
     final = cluster.lineage("federated")[-1]
     assert final["updates"] == len(NODES)
     assert final["metrics"]["own"] == pytest.approx(uninterrupted, rel=1e-3)
+
+
+def check_private_script_continues_within_its_budget(cluster: Consortium, stored: dict[str, Any]) -> None:
+    cluster.call("study", "resume", "private-script")
+    wait_until_finished(cluster, "private-script")
+
+    final = cluster.lineage("private-script")[-1]
+    assert final["study_round"] > stored["lineage"][-1]["study_round"]
+    assert 0 < stored["lineage"][-1]["epsilon"] < final["epsilon"] <= 8
+
+
+def check_sweep_approves_a_variant(cluster: Consortium) -> None:
+    """The tables of node0 and node2 have changed, so only the approval of node1, which asks, is tested."""
+    with contextlib.chdir(cluster.folder):
+        cluster.call("study", "new", "swept", "--from", "personal.toml", "--yes", "--", "--lr", "0.2")
+        cluster.call("study", "start", "swept.toml", node="node0")
+    until(lambda: "node1" in study_view(cluster, "swept")["variant_sites"], "node1 approves", within_s=60)
 
 
 def study_view(cluster: Consortium, name: str) -> dict[str, Any]:

@@ -1,202 +1,191 @@
-"""A rolling upgrade from release 0.1, and a downgrade by restoring a backup of all nodes."""
+"""Four real nodes of release 0.8 are upgraded during a script's study, which then ends with FedAvg's model."""
 
-import json
-import os
-import random
-import shutil
-import subprocess
-from collections.abc import Iterator, Sequence
-from pathlib import Path
-from typing import Any
+import contextlib
+import csv
+import re
 
+import numpy as np
 import pytest
 
-from appliance import __version__
-from appliance.common.ids import NodeName
-from tests.compatibility.releases.released import ROOT, has_code, unpack_code
-from tests.end_to_end.process.waiting import until
-from tests.end_to_end.stories.release_nodes import (
-    STUDY,
-    WITHIN_S,
-    Node,
-    check_output,
-    in_parallel,
-    prepare_site,
-    spawn,
-    start_study,
-)
-from tests.ports import free_ports
+import p2pfl_node
+from appliance.protocol.versioning import PREVIOUS_VERSION, PROTOCOL_VERSION
+from tests.compatibility.releases.released import has_code
+from tests.end_to_end.stories.mixed_cluster import NEW, OLD, RELEASE, SIZE, MixedCluster
+from tests.end_to_end.stories.release_nodes import in_parallel
 
-RELEASE = "b76272b"
-OLD = "0.1.0"
-NODES: tuple[NodeName, ...] = ("node0", "node1", "node2", "node3")
-PORTS = 10 * len(NODES)
-GRACE_S = 120.0
-"""By default, one round waits this long for a site that is down. A study of 0.1 can't set another time."""
+ROUNDS = 5
+LEARNING_RATE = 0.01
+SCRIPT = f"""import csv
+import os
+import time
+from pathlib import Path
+
+import torch
+from p2pfl_node import federate
+
+with open(os.environ["P2PFL_DATA"]) as file:
+    incomes = torch.tensor([float(row["income"]) for row in csv.DictReader(file)])
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr={LEARNING_RATE})
+scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer, factor=1.0)
 
 
-class UpgradeCluster:
-    """Four nodes created by ``init`` of release 0.1, and a study that trains throughout.
+def evaluate():
+    return {{"loss": 10 - model.weight.item(), "epochs": scheduler.last_epoch}}
 
-    Args:
-        epsilon: the study's per-sample privacy budget, if any.
-    """
 
-    def __init__(self, folder: Path, epsilon: float | None) -> None:
-        self._folder = folder
-        old = folder / OLD
-        unpack_code(RELEASE, old)
-        self._code = {OLD: old, __version__: ROOT}
-        sizes = "--nodes", str(len(NODES)), "--base-port", str(free_ports(PORTS))
-        check_output("init", folder / "cluster", *sizes, code=old)
-        self.nodes = [Node(folder / "cluster" / name, self._code) for name in NODES]
-        rng = random.Random(7)
-        for node in self.nodes:
-            prepare_site(node, rng, "" if epsilon is None else f"epsilon = {2 * epsilon}")
-        privacy = "" if epsilon is None else f"privacy = {{ epsilon = {epsilon} }}"
-        self._study = folder / "study.toml"
-        self._study.write_text(STUDY.replace("PRIVACY", privacy))
-        self.models: list[dict[str, Any]] = []
-        """The longest lineage that any node has reported."""
-        self._trainers: list[subprocess.Popen[bytes]] = []
+for epoch in federate(model, evaluate, train_samples=200, val_samples=200, keep=[optimizer, scheduler]):
+    while epoch >= 2 and Path("HOLD").exists():
+        time.sleep(0.1)
+    optimizer.zero_grad()
+    (-model(incomes[:, None]).mean()).backward()
+    optimizer.step()
+    scheduler.step()
+"""
+"""Each round adds the learning rate times the site's mean income. The third round waits while a file exists."""
 
-    def start(self, version: str, nodes: Sequence[Node]) -> None:
-        in_parallel(nodes, lambda node: node.start(version))
+pytestmark = [
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}"),
+]
 
-    def stop(self) -> None:
-        """Stop all nodes and trainers."""
-        self.stop_trainers()
-        in_parallel(self.nodes, Node.stop)
 
-    def start_trainer(self, version: str, nodes: Sequence[Node]) -> None:
-        """Start a trainer for these nodes. One for each would take seconds to import PyTorch."""
-        files = [part for node in nodes for part in ("--config", node.file)]
-        log = self._folder / "trainer.log"
-        self._trainers.append(spawn("trainer", *files, "--parent", str(os.getpid()), code=self._code[version], log=log))
+@contextlib.contextmanager
+def training_cluster(folder, engine="p2pfl"):
+    """Yield a cluster of release 0.8, whose study with default settings is in its third round."""
+    cluster = MixedCluster(folder, engine)
+    author, *others = cluster.nodes
+    (folder / "hold").touch()
+    (folder / "src").mkdir()
+    (folder / "src/train.py").write_text(SCRIPT.replace("HOLD", str(folder / "hold")))
+    try:
+        in_parallel(cluster.nodes, lambda node: node.start(OLD))
+        cluster.leader()
+        with contextlib.chdir(folder):
+            author.check_output("study", "new", "loans", "src/train.py", "--data=loans", f"--rounds={ROUNDS}", "--yes")
 
-    def stop_trainers(self) -> None:
-        for trainer in self._trainers:
-            trainer.terminate()
-        while self._trainers:
-            self._trainers.pop().wait(WITHIN_S)
-
-    def start_study(self) -> None:
-        """Start the study on the first node, and approve it on the others."""
-        start_study(self._study, self.nodes)
-
-    def check_lineages(self) -> None:
-        """Check that no two nodes have ever reported conflicting lineages."""
-        for node in self.nodes:
-            lineage = node.lineage
-            common = min(len(lineage), len(self.models))
-            assert lineage[:common] == self.models[:common], f"{node.folder.name} has a different lineage"
-            self.models = max(self.models, lineage, key=len)
-
-    def wait_for_models(self, models: int = 1, within_s: float = WITHIN_S) -> None:
-        """Wait until there are more models."""
-        self.check_lineages()
-        target = len(self.models) + models
-
-        def has_enough() -> bool:
-            self.check_lineages()
-            return len(self.models) >= target
-
-        until(has_enough, "new models are committed", within_s=within_s)
-
-    def approvals(self) -> tuple[str, list[NodeName]]:
-        """Return the study's digest, and the sites that have approved it."""
-        (study,) = self.nodes[0].get("/v1/studies")
-        sites = study["view"]["sites"].items()
-        return study["digest"], sorted(site for site, site_view in sites if "approved" not in site_view["reason"])
-
-    def charged_rounds(self) -> list[int]:
-        """Return the number of rounds charged to each site's privacy ledger."""
-        files = [node.folder / "state/trainer/privacy/loans.json" for node in self.nodes]
-        return [entry["spent"]["rounds"] for file in files if file.exists() for entry in _values(file)]
-
-    def back_up(self) -> None:
-        """Copy the same files as ``backup.yml``. The trainer's directory stays, so no privacy ledger is rolled back."""
-        for node in self.nodes:
-            excluded = shutil.ignore_patterns("*.sock", "trainer")
-            shutil.copytree(node.folder, self._folder / "backup" / node.folder.name, ignore=excluded)
-
-    def restore(self) -> None:
-        """Restore the same files as ``restore.yml``."""
-        for node in self.nodes:
-            trainer = (node.folder / "state/trainer").rename(node.folder.with_suffix(".trainer"))
-            shutil.rmtree(node.folder)
-            shutil.copytree(self._folder / "backup" / node.folder.name, node.folder)
-            trainer.rename(node.folder / "state/trainer")
-
-    def close(self) -> None:
-        self.stop_trainers()
-        for node in self.nodes:
-            node.kill()
-        for log in sorted(self._folder.rglob("*.log")):
+        file = folder / "loans.toml"
+        file.write_text(re.sub(r"(?m)^interval_s = \S+", "interval_s = 0.5", file.read_text()))
+        cluster.wait(lambda: author.run("study", "start", file).returncode == 0, "the study starts")
+        for node in others:
+            cluster.wait(lambda node=node: node.run("study", "approve", "loans").returncode == 0, "an approval")
+        cluster.wait(lambda: view(author)["trained_rounds"] == 2, "two rounds")
+        yield cluster
+    finally:
+        in_parallel(cluster.nodes, lambda node: node.close())
+        for log in sorted(folder.glob("cluster/*.log")):
             print(log.name, log.read_text()[-5000:], sep="\n")  # shown if the test fails
 
 
-def _values(file: Path) -> list[Any]:
-    return list(json.loads(file.read_text()).values())
+def view(node):
+    [study] = node.get("/v1/studies")
+    return study["view"]
 
 
-@pytest.fixture(params=[None, 8.0], ids=["plain", "epsilon"])
-def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradeCluster]:
-    upgrade = UpgradeCluster(tmp_path, request.param)
-    try:
-        yield upgrade
-    finally:
-        upgrade.close()
+def install(node, version=NEW):
+    node.stop()
+    node.start(version)
 
 
-@pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
+def release_script(cluster):
+    (cluster.folder / "hold").unlink()
+
+
+def wait_until_named(cluster, node, behind):
+    def named():
+        problems = [each["what"] for each in node.get("/v1/status")["problems"] if each["kind"] == "fault-upgrade"]
+        return set(re.findall(r"node\d", "".join(problems))) - {node.folder.name}
+
+    cluster.wait(lambda: named() == {each.folder.name for each in behind}, "status names the members that are behind")
+
+
+def mean_income(node):
+    with (node.folder / "loans.csv").open() as file:
+        return np.mean([float(row["income"]) for row in csv.DictReader(file)])
+
+
+def check_study_ends_with_fedavg(cluster, *, kept_by=SIZE):
+    """``kept_by`` sites still have the state that ``federate`` keeps."""
+    node = cluster.nodes[0]
+    cluster.wait(lambda: all(view(each)["state"] == "finished" for each in cluster.nodes), "the study finishes")
+    assert cluster.protocols() == {PROTOCOL_VERSION}
+
+    trained = [model for model in node.get("/v1/lineage?study=loans") if model["study_round"]]
+    assert [model["updates"] for model in trained] == [SIZE] * ROUNDS
+    step = LEARNING_RATE * np.mean([mean_income(each) for each in cluster.nodes])
+    for model in trained:
+        weights = p2pfl_node.Node(node.file).weights("loans", model["version"])
+        assert weights["weight"].item() == pytest.approx(model["study_round"] * step, rel=1e-5)
+    assert trained[-1]["metrics"]["own"]["epochs"] >= ROUNDS * kept_by / SIZE - 1e-3
+    assert not list(cluster.folder.rglob("*.unreadable*"))
+
+
 @pytest.mark.release
-def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: UpgradeCluster) -> None:
-    fourth, third, second, first = story.nodes
-    story.start_trainer(OLD, story.nodes)
-    story.start(OLD, story.nodes)
-    story.start_study()
-    story.wait_for_models(2)
-    stored = story.models
-    story.stop()
-    story.back_up()
+@pytest.mark.parametrize("engine", ["p2pfl", "raftos"])
+def test_paused_study_resumes_after_the_upgrade_and_a_site_can_go_back_before(tmp_path, engine):
+    with training_cluster(tmp_path, engine) as cluster:
+        node0, node1, node2, node3 = cluster.nodes
+        node0.check_output("study", "pause", "loans")
+        release_script(cluster)
 
-    # The two versions can't communicate. The three old nodes keep a quorum.
-    story.start_trainer(OLD, [fourth, third, second])
-    story.start(OLD, [fourth, third, second])
-    first.start(__version__)
-    story.wait_for_models(2)
-    approvals, accounts = story.approvals(), story.charged_rounds()
-    story.stop_trainers()
-    second.stop()
-    second.start(__version__)
-    until(lambda: {node.leader for node in story.nodes} == {None}, "two of each: no leader", within_s=WITHIN_S)
-    until(lambda: "version 0.1" in second.route_to("node0"), "the route names the old version", within_s=WITHIN_S)
-    third.stop()
-    story.start_trainer(__version__, [third, second, first])
-    third.start(__version__)
-    story.wait_for_models(2, within_s=GRACE_S + WITHIN_S)
-    assert fourth.leader is None
-    assert len(fourth.lineage) < len(story.models)
-    fourth.stop()
-    story.start_trainer(__version__, [fourth])
-    fourth.start(__version__)
-    story.wait_for_models()
-    until(lambda: len(fourth.lineage) == len(story.models), "the last one gets all models", within_s=WITHIN_S)
+        for node in (node2, node0, node3):
+            install(node)
+        wait_until_named(cluster, node0, behind=[node1])
+        assert node0.run("study", "resume", "loans").returncode == 1
+        assert node0.run("member", "finalize").returncode == 1
 
-    assert story.models[: len(stored)] == stored
-    assert story.approvals() == approvals
+        install(node2, OLD)
+        install(node1)
+        wait_until_named(cluster, node0, behind=[node2])
+        assert cluster.protocols() == {PREVIOUS_VERSION}
+        assert node2.lineage == node0.lineage
 
-    assert "1 of 4 members may be Byzantine, and 1 may be down" in fourth.check_output("member", "guard")
-    story.wait_for_models()
+        install(node2)
+        node2.check_output("study", "resume", "loans")
+        check_study_ends_with_fedavg(cluster)
 
-    story.stop()
-    assert all(now >= before for now, before in zip(story.charged_rounds(), accounts, strict=True))
-    accounts = story.charged_rounds()
-    story.restore()
-    story.models = stored
-    story.start_trainer(OLD, story.nodes)
-    story.start(OLD, story.nodes)
-    story.wait_for_models(2)
-    assert story.approvals() == approvals
-    assert all(now > before for now, before in zip(story.charged_rounds(), accounts, strict=True))
+
+def test_running_study_waits_under_a_leader_of_the_last_release_and_then_continues(tmp_path):
+    with training_cluster(tmp_path) as cluster:
+        leader = cluster.leader()
+        first, second, third = (node for node in cluster.nodes if node is not leader)
+
+        install(first)
+        release_script(cluster)
+        wait_until_named(cluster, first, behind=[leader, second, third])
+        install(second)
+        install(third)
+        wait_until_named(cluster, first, behind=[leader])
+        assert cluster.leader() is leader
+        assert (view(first)["state"], view(first)["trained_rounds"]) == ("waiting", 2)
+
+        install(leader)
+        check_study_ends_with_fedavg(cluster)
+        evidence = first.check_output("evidence", "loans", "--out", tmp_path / "evidence.json")
+        assert "UNSIGNED" not in evidence
+
+
+@pytest.mark.release
+def test_site_that_is_restored_during_the_upgrade_votes_and_trains_again(tmp_path):
+    with training_cluster(tmp_path) as cluster:
+        leader = cluster.leader()
+        restored, second, last = (node for node in cluster.nodes if node is not leader)
+        restored.check_output("backup", tmp_path / "backup.zip")
+
+        for node in (leader, restored, second):
+            install(node)
+        release_script(cluster)
+        restored.stop()
+        restored.check_output("restore", tmp_path / "backup.zip")
+        restored.start(NEW)
+
+        def votes_again():
+            is_restoring = (restored.folder / "state/restored").exists()
+            return not is_restoring and restored.folder.name in second.get("/v1/status")["voters"]
+
+        cluster.wait(votes_again, "the restored site votes again")
+        assert cluster.protocols() == {PREVIOUS_VERSION}
+
+        install(last)
+        check_study_ends_with_fedavg(cluster, kept_by=SIZE - 1)

@@ -248,9 +248,7 @@ def test_second_control_machine_with_ca_changes_no_node(
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")
 def test_mayo_model_on_four_sites_equals_lifelines(cluster: Cluster, tmp_path: Path) -> None:
-    """The packages are numbered 0.1, so the cluster is on protocol 1 up to here."""
     (pooled, files), guests = write_sites("pbc", tmp_path), cluster.guests[:4]
-    guests[0].run("p2pfl-node member finalize")
     names = [guest.name for guest in guests]
     for guest, file in zip(guests, files, strict=True):
         guest.run(f"""

@@ -136,8 +136,7 @@ def _weight_shapes(cluster: Cluster, guest: Guest) -> list[list[int]]:
 class TestRaftos:
     def test_paper_inventory_gives_a_cluster_that_trains(self, paper_machines: tuple[Control, Cluster]) -> None:
         control, cluster = paper_machines
-        # The packages of these tests are numbered 0.1, for which the playbook would choose protocol 1.
-        result = control.play("site.yml", p2pfl_node_protocol="7")
+        result = control.play("site.yml")
         cluster.wait_version(2, within_s=PAPER_ROUNDS_TIMEOUT_S)
 
         secret = control.data_dir / "ca/raftos.secret"

@@ -229,7 +229,6 @@ def project(lab, tmp_path_factory):
         site.run(f"chmod -R a+rX {DATA}")
         control.hosts[site.guest.name]["p2pfl_node_data"] = {"letters": {"path": DATA}}
     control.play("site.yml")
-    project.home.run("p2pfl-node member finalize")  # the role takes the test packages' version for an old release
     project.at_each(f"chgrp -R {TRAINER} {DATA}; chmod -R o= {DATA}")
     _add_analyst(project)
 

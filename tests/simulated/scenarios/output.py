@@ -78,8 +78,8 @@ def format_action(action: actions.Action, name: NameLookup) -> str:
 
 def _format_participant_action(action: actions.Action, name: NameLookup) -> str:
     match action:
-        case actions.FetchModel(digest, peer):
-            return f"requests {name(digest)} from {peer or 'the leader'}"
+        case actions.FetchModel(digest):
+            return f"requests {name(digest)}"
         case actions.StoreProposal(digest):
             return f"decrypts the body of {name(digest)}"
         case actions.SendToLeader(to, ModelStoredAck() as ack):

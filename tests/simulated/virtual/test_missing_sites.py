@@ -129,7 +129,7 @@ async def test_site_without_approval_is_reported_missing(tmp_path: Path) -> None
         await _assert_back(cluster)
         await set_approval(cluster, MISSING, "toy", approves=False)
         await cluster.until(lambda: cluster.lineage[-1].updates == 3)
-        assert _site_views(cluster) == {SiteView("missing", "it has refused the study")}
+        assert _site_views(cluster) == {SiteView.missing("refused")}
 
 
 @pytest.mark.release

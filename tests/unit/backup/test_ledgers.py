@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 
 from appliance.backup.ledgers import reconcile
-from appliance.common.absence_reasons import ABSENCE_TEXTS
 from appliance.common.errors import PrivacyError
 from appliance.config.config import load
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
@@ -45,11 +44,11 @@ class Site:
         return not ledger.limit_violation(NEW.digest, LedgerEntry.new("new", PLAN))
 
     def reconcile(self, lost=LOST):
-        def details(study, at, reason=""):
-            view = SimpleNamespace(name=study.name, sites={"node0": SiteView("missing", reason)})
+        def details(study, at, absence="down"):
+            view = SimpleNamespace(name=study.name, sites={"node0": SiteView.missing(absence)})
             return SimpleNamespace(study=study, digest=study.digest, at=at, view=view)
 
-        studies = details(lost, 0), details(UNAPPROVED, 0, ABSENCE_TEXTS["approval"]), details(NEW, time.time() + 3600)
+        studies = details(lost, 0), details(UNAPPROVED, 0, "approval"), details(NEW, time.time() + 3600)
         record, charged = reconcile(self.ledgers, "node0", studies)
         write_record(self.ledgers, record)
         return [name for _, name in charged]

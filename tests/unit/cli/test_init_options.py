@@ -96,8 +96,7 @@ def test_endless_first_studies_are_trials():
     run("init c")
     role = Path(__file__).parents[3] / "ansible/roles/p2pfl_node/files"
     assert load_study(Path("c/node0/study.toml")).is_trial
-    trial, plain = load_study(role / "trial.toml"), load_study(role / "study.toml")
-    assert (trial.is_trial, plain.is_trial) == (True, False)
-    assert (trial.name, trial.task, trial.privacy) == (plain.name, plain.task, plain.privacy)
+    trial = load_study(role / "study.toml")
+    assert trial.is_trial
     assert trial.rounds == load_study(Path("c/node0/study.toml")).rounds
     assert trial.rounds.grace_period_s == 5

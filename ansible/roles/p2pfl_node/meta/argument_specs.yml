@@ -111,8 +111,9 @@ argument_specs:
         type: bool
         default: false
         description:
-          - Whether rolling_upgrade.yml ends with C(p2pfl-node member finalize), which enables the new protocol version.
-          - This is irreversible. Afterwards no node can be downgraded.
+          - Whether rolling_upgrade.yml ends with C(p2pfl-node member finalize),
+            which commits the upgrade even if that ends a study.
+          - Otherwise the leader commits it by itself, unless it would end a study.
   let_in:
     short_description: Add all nodes that have p2pfl_node_join set and are not members yet
     options: {}

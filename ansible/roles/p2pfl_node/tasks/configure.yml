@@ -1,13 +1,6 @@
-- name: Determine the cluster's initial protocol version
-  ansible.builtin.import_tasks: protocol.yml
-
 - name: Copy the first study file
   ansible.builtin.copy:
-    # The key trial needs protocol 2, and rounds.grace_s needs protocol 3.
-    src: >-
-      {{ p2pfl_node_study if p2pfl_node_study != 'study.toml' or p2pfl_node_protocol | default(1) | int == 1
-         else 'trial-protocol-2.toml' if p2pfl_node_protocol | int == 2
-         else 'trial.toml' }}
+    src: "{{ p2pfl_node_study }}"
     dest: "{{ p2pfl_node_first_study }}"
     owner: root
     group: root

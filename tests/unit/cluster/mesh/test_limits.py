@@ -310,21 +310,22 @@ async def test_unresponsive_peer_does_not_affect_other_peers(
     peer = cluster.members["node1"]
     context = cluster.identity("node1").server_context()
     slow_server = await asyncio.start_server(slow, peer.host, peer.mesh_port, ssl=context, limit=1000)
-    message = SnapshotReply(1, bytes(MAX_MESSAGE_BYTES - 100))
+    message = SnapshotReply(1, bytes(100_000))  # a larger one is pulled
+    count = MAX_MESSAGE_BYTES // 100_000 + 2
     async with slow_server, cluster.mesh("node0") as sender, cluster.mesh("node2"):
         sender.send("node1", message)
         async with asyncio.timeout(TIMEOUT_S):
             await started.wait()
         start = time.monotonic()
-        for _ in range(8):
+        for _ in range(count):
             sender.broadcast(message)
             await sender._clients["node2"].drained()
-        await cluster.inboxes["node2"].wait_for(8)
+        await cluster.inboxes["node2"].wait_for(count)
         assert not sender.unreachable or set(sender.unreachable) == {"node1"}
         assert sender.lost["node2"] == 0
         await until(lambda: sender.unreachable.get("node1") == Failure("it did not respond in time"))
         assert time.monotonic() - start < 10
-        # One message is in flight, one is queued, and the others were dropped.
+        # One message is in flight, the queue is full, and the others were dropped.
         assert sender._clients["node1"].dropped >= 1
         finished.set()
         await until(lambda: not served)

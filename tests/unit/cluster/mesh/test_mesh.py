@@ -41,7 +41,7 @@ async def test_messages_arrive_in_order_with_sender_name(cluster: LoopbackCluste
 
 
 async def test_broadcast_reaches_all_or_selected_peers(cluster: LoopbackCluster) -> None:
-    message = SnapshotReply(1, bytes(1_600_000))
+    message = SnapshotReply(1, bytes(100_000))
     async with cluster.mesh("node0") as sender, cluster.mesh("node1"), cluster.mesh("node2"):
         sender.broadcast(message)
         sender.broadcast(message, to=["node2"])

@@ -42,14 +42,6 @@ async def test_running_node_answers_all_steps(cluster):
     assert (list(report.steps), report.failure) == (["name", "TCP", "TLS", "large packets", "throughput"], None)
 
 
-async def test_peer_without_probes_is_not_measurable(cluster, monkeypatch):
-    monkeypatch.setattr(server, "PROBE_PATH", "/unknown")
-    async with cluster.mesh("node1"):
-        report = await probe(cluster)
-    assert not report.failure
-    assert report.steps["throughput"].startswith("not measurable")
-
-
 @pytest.mark.parametrize(("answered", "last_step"), [(0, "TLS"), (3, "large packets")])
 async def test_http_error_fails_the_probe(cluster, monkeypatch, answered, last_step):
     answer_probe = server.answer_probe

@@ -40,11 +40,6 @@ def test_frame_size_limit_is_exact() -> None:
             list(FrameReader().feed(length.to_bytes(4)))
 
 
-def test_http_response_is_reported_as_version_0_1_peer() -> None:
-    with pytest.raises(RemoteError, match=r"version 0\.1"):
-        list(FrameReader().feed(b"HTTP/1.0 400 Bad Request\r\n"))
-
-
 def test_hello_allows_extra_fields_and_malformed_frames_are_rejected() -> None:
     assert decode_hello(msgspec.msgpack.encode([7, b"12345678", 1, "demo", "more"])) == Hello(7, b"12345678", 1, "demo")
     for bad in (b"", b"\xff", [], [1, b"short", 0], [1, b"12345678", 2], [-1, b"12345678", 0]):

@@ -29,7 +29,9 @@ from tests.unit.federation.rounds.entries import model
 
 FIVE = tuple(f"node{number}" for number in range(5))
 SECAGG_STUDY = replace(STUDY, privacy=Privacy("sum"), delivery=Delivery())
-COHORT = Cohort("c", "node1", 1, "digits", SECAGG_STUDY.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE, owners=FIVE)
+COHORT = Cohort(
+    "c", "node1", 1, "digits", SECAGG_STUDY.digest, 1, 1, model(0).digest, FIVE, FIVE, FIVE, owners=("node1",)
+)
 SUM_DIGEST = compute_digest(b"the masked sum")
 MASKED_SUM = MaskedSum("digits", 1, 1, "node1", model(0).digest, COHORT.id, SUM_DIGEST, FIVE, FIVE, 5)
 ANNOUNCEMENT = RoundAnnouncement("c", "node1", 1, 1, 0, model(0).digest, "digits", bytes(32), 0, 5, 3, 8.0, None)
@@ -191,15 +193,16 @@ def test_second_sum_on_same_base_requires_same_cohort() -> None:
     core.on_entries_committed([commit(rollback)], START)
     next_cohort = replace(COHORT, round=2)
     assert "different set of sites" in (validate_cohort(core, replace(next_cohort, members=FIVE[:4])) or "")
-    commit_sum(core, replace(MASKED_SUM, round=2, members=FIVE[:4]))
+    commit_sum(core, replace(MASKED_SUM, round=2, members=FIVE[:4], absent={"node4": "late"}))
     assert core.studies.masked_sum is None
     commit_sum(core, replace(MASKED_SUM, round=2))
     assert core.studies.masked_sum is not None
     assert Studies.decode(core.studies.encode()).by_name["digits"].cohorts == {model(0).digest: FIVE}
 
 
-def test_earlier_model_is_accepted_again_only_as_rollback() -> None:
+def test_replay_of_protocol_1_accepts_an_earlier_model_again_only_as_rollback() -> None:
     core = trained_member()
+    core.studies.protocol = 1
     for round_, base in ((1, 0), (2, 1)):
         masked_sum = replace(MASKED_SUM, round=round_, base=model(base).digest)
         commit_sum(core, masked_sum)

@@ -204,7 +204,6 @@ def test_protocol_2_records_nothing_new():
     log.run("a", 1.0, "file")
     log.report("a", 0.0)
     assert "progress" not in msgspec.msgpack.decode(log.studies.encode())["studies"][0]
-    assert log.studies.current.lineage.head.is_unaccounted is UNSET
 
 
 def test_rollback_keeps_the_epsilon_of_its_discarded_sum():

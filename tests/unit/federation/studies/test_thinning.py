@@ -98,8 +98,8 @@ def test_full_snapshot_lowers_retention_limit_which_is_reported_and_raised_again
     state = Studies.decode(feed.studies.encode()).by_name["c"]
     assert len(feed.studies.encode()) <= 400_000
     assert 30 < state.retention_limit < 300
-    assert "models.hourly" in describe_unmet_retention(state, Models(hourly=300), is_thinned=True)
-    assert not describe_unmet_retention(state, Models(), is_thinned=True)
+    assert "models.hourly" in describe_unmet_retention(state, Models(hourly=300))
+    assert not describe_unmet_retention(state, Models())
 
     monkeypatch.setattr(state_size, "TARGET_STATE_BYTES", 50_000)
     assert "study delete" in feed.start("d")
@@ -108,12 +108,11 @@ def test_full_snapshot_lowers_retention_limit_which_is_reported_and_raised_again
     assert feed.studies.by_name["c"].retention_limit == 300
 
 
-def test_protocol_1_never_thins_and_warns_before_it_drops_versions(monkeypatch):
+def test_protocol_1_never_thins(monkeypatch):
     reduce_limits(monkeypatch)
     monkeypatch.setattr("appliance.federation.studies.lineage.RETAINED_ENTRIES", 150)
     feed = fed(100, protocol=1)
     assert b"thinning" not in feed.studies.encode()
-    assert "member finalize" in describe_unmet_retention(feed.studies.by_name["s"], Models(), is_thinned=False)
 
 
 @pytest.mark.slow
