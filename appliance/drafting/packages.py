@@ -9,7 +9,7 @@ from appliance.drafting.distributions_job import Installed
 from appliance.drafting.draft import Draft
 from appliance.drafting.imported_modules import Import
 from appliance.drafting.requirements_file import NamedPackages, is_own_package
-from appliance.drafting.study_text import choose_edit, render_table
+from appliance.drafting.study_edits import with_keys
 from appliance.protocol.requirements import (
     PUBLIC_VERSION,
     Requirement,
@@ -19,7 +19,6 @@ from appliance.protocol.requirements import (
 from appliance.protocol.settings import TaskSettings
 from appliance.trainer.programs.versions import satisfies
 
-_REQUIREMENTS_TABLE = re.compile(r"(?m)^\[task\.requirements\].*\n(?:(?![ \t]*\[).*\n?)*")
 _FOLLOWS_TORCH = ("torchaudio",)
 """These have one version for each version of PyTorch, so each site needs its own."""
 
@@ -70,6 +69,7 @@ def with_requirements(
     if found - named.requirements.keys():
         report.append(("", f"found in {installed.python}; --python names another environment"))
     report += _report_earlier(kept, unused, versions, installed.python)
+    report += [("read", f"{file} as {encoding}") for file, encoding in named.encodings.items()]
     report += _report_left_out(named, requirements.keys())
 
     warnings = [*draft.warnings, *_describe_unknown(imports, installed, {*requirements, *pinned})]
@@ -108,14 +108,12 @@ def _with_installed_version(requirement: Requirement, versions: Mapping[str, str
 
 
 def _with_table(text: str, table: Mapping[str, str]) -> str:
-    expected = tomllib.loads(text)
-    if expected["task"].get("requirements") == table:
+    earlier = tomllib.loads(text)["task"].get("requirements", {})
+    if earlier == table:
         return text
-    expected["task"]["requirements"] = table
-
-    other_tables = _REQUIREMENTS_TABLE.sub("", text).rstrip("\n") + "\n"
-    edited = other_tables + render_table("task.requirements", table)
-    return choose_edit([edited], expected, "task.requirements as a section [task.requirements]")
+    values: dict[str, str | None] = dict.fromkeys(earlier)  # None removes a key
+    values.update(table)
+    return with_keys(text, "task.requirements", values)
 
 
 def _describe_unknown(imports: Sequence[Import], installed: Installed, listed: set[str]) -> Iterator[str]:

@@ -1,6 +1,5 @@
 """Reads the requirements of ``--package`` and ``--requirements``, which are in pip's format."""
 
-import codecs
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -10,6 +9,7 @@ from packaging.specifiers import Specifier
 from packaging.version import Version
 
 from appliance.common.errors import OperatorError
+from appliance.common.text_decoding import DecodedText, decode_text
 from appliance.drafting.imported_modules import OWN_PACKAGES
 from appliance.protocol.requirements import PYTORCH_PART, Requirement, normalize_name, parse_requirement
 from packaging import requirements as pep508
@@ -35,12 +35,14 @@ class NamedPackages:
         own: those that are left out because every site has its own version.
         excluded: those that are left out because their markers don't hold.
         options: the places of the lines that are left out because they are editable installs, or choose a source.
+        encodings: the detected encoding of each file that is not Unicode.
     """
 
     requirements: dict[str, Requirement] = field(default_factory=dict)
     own: list[str] = field(default_factory=list)
     excluded: list[str] = field(default_factory=list)
     options: list[str] = field(default_factory=list)
+    encodings: dict[Path, str] = field(default_factory=dict)
     runs_program: bool = False
 
 
@@ -67,7 +69,7 @@ def read_named_packages(packages: Sequence[str], files: Sequence[Path], *, runs_
     named = NamedPackages(runs_program=runs_program)
     constraints = NamedPackages(runs_program=runs_program)
     for file in files:
-        for line in _read_with_includes(file):
+        for line in _read_with_includes(file, named):
             if _SITE_OPTION.match(line.text):
                 named.options.append(line.place)
             elif line.is_constraint:
@@ -84,10 +86,16 @@ def read_named_packages(packages: Sequence[str], files: Sequence[Path], *, runs_
     return named
 
 
-def _read_with_includes(file: Path, parents: Sequence[Path] = (), *, is_constraint: bool = False) -> Iterator[_Line]:
+def _read_with_includes(
+    file: Path, named: NamedPackages, parents: Sequence[Path] = (), *, is_constraint: bool = False
+) -> Iterator[_Line]:
     """Yield the lines of a file, and of the files that it names with -r or -c. ``parents`` have included it."""
+    content = _read_file(file)
+    if not content.is_unicode:
+        named.encodings[file] = content.encoding
+
     parents = [*parents, file.resolve()]
-    for number, text in _read_lines(file):
+    for number, text in _join_lines(content.text.splitlines()):
         place = f"{file}, line {number}"
         include = _INCLUDE.fullmatch(text)
         if include is None:
@@ -100,21 +108,20 @@ def _read_with_includes(file: Path, parents: Sequence[Path] = (), *, is_constrai
         included = file.parent / name
         if included.resolve() in parents:
             raise OperatorError(f"{place}: {included} includes itself; remove this line")
-        yield from _read_with_includes(included, parents, is_constraint=option in ("-c", "--constraint"))
+        yield from _read_with_includes(included, named, parents, is_constraint=option in ("-c", "--constraint"))
 
 
-def _read_lines(file: Path) -> Iterator[tuple[int, str]]:
-    """Yield each requirement, without its comments and hashes, and the number of its first line."""
+def _read_file(file: Path) -> DecodedText:
     try:
-        content = file.read_bytes()
+        return decode_text(file.read_bytes())
     except OSError as error:
         raise OperatorError(f"--requirements: {file} can't be read ({error.strerror})") from None
+    except UnicodeError:
+        raise OperatorError(f"--requirements: {file} has an unknown encoding", remedy="save it as UTF-8") from None
 
-    encoding = "utf-8-sig"
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # PowerShell's redirection writes this
-        encoding = "utf-16"
-    lines = content.decode(encoding, errors="replace").splitlines()  # a comment may have any encoding
 
+def _join_lines(lines: Sequence[str]) -> Iterator[tuple[int, str]]:
+    """Yield each requirement, without its comments and hashes, and the number of its first line."""
     pending: list[str] = []
     for number, line in enumerate([*lines, ""], start=1):
         text = _COMMENT.sub("", line).rstrip()

@@ -124,7 +124,6 @@ class WorkOrder(Struct, frozen=True):
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
         protocol: always this release's protocol version. The site API documents it.
-        limits_rows_per_person: set if ``StudyState.limits_rows_per_person`` holds. A node of 0.7 never sets it.
     """
 
     kind: WorkKind
@@ -151,7 +150,6 @@ class WorkOrder(Struct, frozen=True):
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
     protocol: int = PROTOCOL_VERSION
-    limits_rows_per_person: bool | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):

@@ -128,7 +128,7 @@ class PrivateLoop(FederatedLoop):
         except PrivacyError as error:
             work.fail(str(error), "privacy")
         except OperatorError as error:
-            work.fail(str(error))
+            work.fail(error)
         return None
 
     def _evaluate_locally(self, work: Work, title: str) -> None:

@@ -35,9 +35,6 @@ class SharedEvaluation:
         self._has_persons = find_persons(task.held_out) is not None
         self._select(candidates=None)
 
-    def set_row_limit(self, *, is_limited: bool) -> None:
-        """Temporary."""
-
     def _select(self, candidates: Indices | None) -> None:
         selected = select_shared(self._task, self._min_samples, rounds_count=self._share_subset, candidates=candidates)
         self.indices = torch.from_numpy(selected)

@@ -56,7 +56,14 @@ def count_revisions(trainer_dir: Path, name: DataName, data: Data, snapshot: Fil
 
 def _digest_settings(data: Data) -> str:
     """Return a digest of the settings that decide how the files are read."""
-    relevant = replace(data.without_process_settings(), path=None, held_out=None, epsilon=None, id=msgspec.UNSET)
+    relevant = replace(
+        data.without_process_settings(),
+        path=None,
+        held_out=None,
+        epsilon=None,
+        id=msgspec.UNSET,
+        encoding=msgspec.UNSET,
+    )
     return compute_digest(msgspec.json.encode(relevant, enc_hook=str, order="sorted"))
 
 

@@ -90,7 +90,7 @@ class Program:
             python = sys.executable
         else:
             script_arguments = task_type(task).script_arguments
-            if script_arguments is None:
+            if script_arguments is None:  # a stored study without the key
                 script_arguments = [self.study.name]
             arguments = [task.options["script"], *script_arguments]
             python = ""

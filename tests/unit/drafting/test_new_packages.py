@@ -116,7 +116,7 @@ def test_each_dependency_of_the_product_is_an_own_package():
     assert {normalize_name(re.match(r"[\w.-]+", text)[0]) for text in project["dependencies"]} <= set(OWN_PACKAGES)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 def test_requirements_file_is_read_as_people_save_it(encoding):
     text = """\
 PEFT == 0.22.0 \\
@@ -150,6 +150,7 @@ accelerate"""
         ("x @ file:///croot/x_1700000000/work", ["x"]),
         ("x @ https://example.invalid/x.whl ; sys_platform == 'win32'", []),
         ("x==1.0.0-RC1", ["x==1.0.0rc1"]),
+        ("", []),
         ("x===v1.2", ["x==1.2"]),
         ("x (==1.2.*)", ["x==1.2.*"]),
         ("x; sys_platform in 'linux darwin'", ["x"]),
@@ -239,18 +240,6 @@ def test_missing_module_is_named_until_a_package_has_its_name():
     assert recorded() == {"adapters": "3"}
     assert "no import was found" not in new("--from", "s.toml", name="copy")
     assert "--python" in new("src/train.py", "--force", "--python", "/bin/false", status=1)
-
-
-@pytest.mark.slow
-def test_earlier_protocol_gets_no_requirements():
-    make_cluster()
-    file = Path(CONFIG[1])
-    file.write_text(file.read_text().replace("protocol = 7", "protocol = 6"))
-    install(make_environment(), "adapters", "1", "adapters.py")
-
-    new("src/train.py", "--python", "env/bin/python", *CONFIG)
-    assert "requirements" not in Path("s.toml").read_text()
-    assert "protocol 7" in new("src/train.py", "--force", "--package", "x", *CONFIG, status=1)
 
 
 @pytest.mark.slow

@@ -154,7 +154,7 @@ def test_link_shares_the_privacy_budget_of_its_target(rows):
     [
         ({"partition_keys": False}, 1, {}, False),
         ({"partition_keys": False}, 3, {"partition-id": 0, "num-partitions": 3}, False),
-        ({}, 1, {"partition-id": 0, "num-partitions": 1}, True),
+        ({"partition_keys": True}, 1, {"partition-id": 0, "num-partitions": 1}, True),
     ],
 )
 def test_own_path_looks_like_a_simulation_only_to_an_earlier_study(rows, options, shards, partition, warns):

@@ -101,7 +101,8 @@ def test_repeated_round_and_rollback_start_from_layers_of_their_base(tmp_path):
 def test_interrupted_round_resumes_bit_identically(tmp_path):
     models, results = run_study(start(tmp_path / "whole"))
     train(start(tmp_path), models[0], 1)
-    order, reports = WorkOrder("train", 2, "sha256:" + "0" * 64, STUDY), iter(["", "", "", "pause"])
+    order = WorkOrder("train", 2, "sha256:" + "0" * 64, STUDY, study_round=2)
+    reports = iter(["", "", "", "pause"])
 
     def execute(report):
         session = Session(start(tmp_path), 9.0, tmp_path / "checkpoint", system_clock, report_interval_s=0.0)

@@ -96,7 +96,7 @@ def test_usual_saves_go_to_copies_without_landlock(tmp_path):
     ],
 )
 def test_other_changes_are_denied_without_landlock(tmp_path, code):
-    assert "PermissionError" in run(tmp_path, code, with_landlock=False).stderr
+    assert "[Errno 13]" in run(tmp_path, code, with_landlock=False).stderr
 
 
 @pytest.mark.may_skip

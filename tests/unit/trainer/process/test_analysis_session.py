@@ -201,13 +201,10 @@ def test_task_of_the_other_kind_names_the_key(site):
             task_loader.load(task, Data(), site.folder, site.folder)
 
 
-def test_table_is_read_by_the_rules_with_which_the_study_started(site):
-    site.file.write_text(TABLE.replace("2,20", "2+,20"))
-    earlier = analysis_fingerprint(site.study.task, 1)
-    site.execute("first", earlier)
-    assert site.session.fingerprint == earlier
-    with pytest.raises(OperatorError, match="not a number"):
-        site.execute("first", analysis_fingerprint(site.study.task))
+def test_order_of_an_earlier_version_is_rejected(site):
+    with pytest.raises(OperatorError):
+        site.execute("first", analysis_fingerprint(site.study.task, 1))
+    assert site.execute("first", analysis_fingerprint(site.study.task))
 
 
 @pytest.mark.parametrize(("method", "is_refused"), [("poisson", True), ("linear", False)])

@@ -32,7 +32,8 @@ class Site:
         self.first = self.execute("train", self.base)
 
     def execute(self, kind, base, round_=1, *, is_taken=True, **fields):
-        fields.setdefault("study_round", round_)
+        if kind == "train":
+            fields.setdefault("study_round", round_)
         order = WorkOrder(kind, round_, base and compute_digest(base), self.study, **fields)
         datasets = {"rows": Data("table", self.table)}
         watch = DatasetWatch("rows", lambda: datasets)

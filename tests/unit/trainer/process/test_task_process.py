@@ -96,7 +96,8 @@ class TrainerProcess:
         self._round += 1
         study = study or self.study
         classes = 2 if study.privacy.epsilon is None else 0
-        assignment = self.node.assign(WorkOrder(kind, self._round, base, study, "", classes))
+        study_round = self._round if kind == "train" else 0
+        assignment = self.node.assign(WorkOrder(kind, self._round, base, study, "", classes, study_round=study_round))
 
         def has_result() -> bool:
             if self._process is not None:  # otherwise the test has started a trainer for several sites
