@@ -2,9 +2,14 @@
 
 import shlex
 from collections.abc import Iterable
-from pathlib import PurePath
+from typing import Protocol
 
-Word = str | int | PurePath
+
+class _Path(Protocol):
+    def __fspath__(self) -> str: ...
+
+
+Word = str | int | _Path
 
 
 def format_command(words: Iterable[Word]) -> str:

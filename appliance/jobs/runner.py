@@ -9,7 +9,7 @@ from typing import IO, Any
 
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
 from appliance.jobs import transient_unit
 from appliance.jobs.child_process import child_worker
 from appliance.jobs.connection import Connection
@@ -127,6 +127,8 @@ def _add_remedy(error: OperatorError, job: Job[Any], site: LocalSite) -> Operato
     lacks_root = site.is_installed and not site.drops_root
     if lacks_root and error.os_errno == errno.EACCES:
         return error.with_further_remedy("to read the trainer's files, run this command with sudo")
+    if lacks_root and error.kind == ENVIRONMENT_FAILED and not error.command:  # a program reports no errno
+        return error.with_further_remedy("if it can't read the trainer's files, run this command with sudo")
 
     is_sandboxed = site.drops_root and transient_unit.is_available()
     if not is_sandboxed:
@@ -137,7 +139,8 @@ def _add_remedy(error: OperatorError, job: Job[Any], site: LocalSite) -> Operato
     if explained := explain_hidden_paths(error, unmounted):
         return explained
 
-    if job.code is not None and error.os_errno in _ACCESS_ERRORS:
+    may_lack_access = error.os_errno in _ACCESS_ERRORS or error.kind == ENVIRONMENT_FAILED
+    if job.code is not None and may_lack_access:
         sandbox = f"the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
         return error.with_cause(f"{error.cause}; {sandbox}")
     return error

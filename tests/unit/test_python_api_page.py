@@ -13,7 +13,11 @@ from tests.compatibility.releases.surface import PUBLIC_MEMBERS
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/python-api.md").read_text(encoding="utf-8")
 DIRECTIVE = re.compile(r"^::: p2pfl_node\.(\S+)\n((?: +.*\n)*)", re.MULTILINE)
-RESTRICTED_MEMBERS = {"Counts": PUBLIC_MEMBERS["Counts"] | {"of_labels"}}
+RESTRICTED_MEMBERS = {
+    "Counts": PUBLIC_MEMBERS["Counts"] | {"of_labels"},
+    "OperatorError": {"cause", "kind", "remedy", "command", "os_errno"},
+    "NodeGoneError": set(),
+}
 WITH_EXAMPLE = ("federate", "federate_trainer", "train_private", "Site", "Work", "Counts", "Node", "Task", "Rows")
 MAX_EXAMPLE_COLUMNS = 78
 

@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
+from appliance.drafting.label import class_order_warnings
 
 
 @pytest.fixture(autouse=True)
@@ -36,14 +37,10 @@ def test_signing_request_in_a_directory_with_a_space():
     assert paste(r"pki issue [^\n]*", output)[-1] == str(request)
 
 
-def test_study_with_shell_characters_in_its_classes():
-    rows = [f"{20 + age % 37},{'>50K' if age % 2 else 'not paid'}" for age in range(200)]
-    Path("rows.csv").write_text("\n".join(["age,income", *rows]))
+def test_classes_with_shell_characters():
+    [warning] = class_order_warnings("income", [">50K", "a b"])
 
-    output = run("study", "new", "risk", "--data", "rows.csv", "--label", "income")
-
-    words = paste(r"--class .*?--class ('[^']*'|\S+)", " ".join(output.split()))
-    assert sorted(words) == ["--class", "--class", ">50K", "not paid"]
+    assert paste(r"--class .*", warning) == ["--class", "a b", "--class", ">50K"]
 
 
 def test_next_step_with_a_configuration_in_a_directory_with_a_space():

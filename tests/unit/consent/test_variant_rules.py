@@ -73,6 +73,7 @@ ALLOWED = {
     "rounds.patience": lambda _: True,
 }
 ALLOWED_OPTIONS = {
+    "task.options.reader": lambda _: True,  # it has no effect
     "task.options.numbers": lambda value: value == ["dose"],
     "task.options.hidden": lambda _: True,
     "task.options.trees.learning_rate": lambda _: True,

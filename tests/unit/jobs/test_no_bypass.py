@@ -32,7 +32,7 @@ HARMLESS = (
     "appliance.trainer.programs.module_names.find_imports",
     # These only compare texts.
     "appliance.trainer.programs.probe.is_bundled",
-    "appliance.trainer.programs.probe.satisfies",
+    "appliance.trainer.programs.versions.satisfies",
     # It copies a module of ours into an environment.
     "appliance.trainer.vision_hook.install_hook",
     # These describe the result of a job.

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
+from appliance.common.routes import Route
 from appliance.config.config import load
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Delivery, Envelopes, Privacy, Rounds
@@ -17,13 +18,18 @@ from appliance.sdk.views.status import NetworkView
 from appliance.study_setup.study_file import render_study
 
 MODEL_BYTES = 750_000_000
+ROUTES = {
+    route.text: route
+    for route in (Route(kind="direct"), Route(kind="inbound"), Route(kind="relayed", relays=("node1",)))
+}
 SHORT = Study("s", privacy=Privacy("sum"), rounds=Rounds(last=3))
 
 pytestmark = pytest.mark.slow
 
 
 def network(mbit, routes=("direct",) * 4):
-    return NetworkView({}, {}, {}, {f"node{n}": route for n, route in enumerate(routes, 1)}, bytes_per_s=mbit * 1e6 / 8)
+    by_peer = {f"node{number}": ROUTES[route] for number, route in enumerate(routes, 1)}
+    return NetworkView({}, {}, {}, routes=by_peer, bytes_per_s=mbit * 1e6 / 8)
 
 
 @pytest.fixture
