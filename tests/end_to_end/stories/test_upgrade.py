@@ -62,8 +62,9 @@ def training_cluster(folder, engine="p2pfl"):
     try:
         in_parallel(cluster.nodes, lambda node: node.start(OLD))
         cluster.leader()
+        options = "--all-sites", f"--rounds={ROUNDS}", "--yes"
         with contextlib.chdir(folder):
-            author.check_output("study", "new", "loans", "src/train.py", "--data=loans", f"--rounds={ROUNDS}", "--yes")
+            author.check_output("study", "new", "loans", "src/train.py", "--data=loans", *options)
 
         file = folder / "loans.toml"
         file.write_text(re.sub(r"(?m)^interval_s = \S+", "interval_s = 0.5", file.read_text()))
