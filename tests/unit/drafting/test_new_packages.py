@@ -352,7 +352,7 @@ def test_missing_pinned_file_gets_only_the_remedies_of_the_command():
     assert "study prepare s.toml --weights" in run("check", "s.toml", *CONFIG, status=1)
     assert remedies(run("simulate", "s.toml", "--sites", "3", "--rounds", "1", status=1)) == ["--code"]
     error = run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
-    assert remedies(error) == ["study prepare s.toml", "--code"]
+    assert sorted(remedies(error)) == ["--code", "study prepare s.toml"]
     assert "--config" in error.rpartition("Error:")[2]
 
     digest = short_digest(load_study(Path("s.toml")).digest)

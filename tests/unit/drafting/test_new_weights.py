@@ -24,7 +24,7 @@ from p2pfl_node import Site
 
 loss = float(Path("model/start.txt").read_text()) + float((Path(__file__).parent / "model/start.txt").read_text())
 Path("model/start.txt").write_text("9")
-for work in Site().work(first={"w": np.zeros(2)}):
+for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": loss})
 """
 PINS = {"model/start.txt": compute_digest(b"0.125")}

@@ -1,8 +1,10 @@
 """A site's work orders after its table has changed. Each order gets a new session, as after a restart."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from appliance.aggregation.initial_model import describe_initial_model
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
@@ -127,3 +129,18 @@ def test_trees_refuse_a_repeated_round_on_other_rows(tmp_path):
     export(site.table, 299)
     with pytest.raises(OperatorError, match="study stop s"):
         site.execute("train", site.base)
+
+
+def test_new_private_study_asks_for_column_counts_and_a_request_for_sums_spends_nothing(tmp_path):
+    study = msgspec.structs.replace(STUDY, rounds=Rounds(last=3), privacy=Privacy(epsilon=8.0))
+    site = Site(tmp_path, study)
+    trainer = site.trainer
+    initial = describe_initial_model(study, site.base, compute_digest(site.base), trainer.fingerprint, trainer)
+    assert initial.has_column_counts is True
+
+    spent = trainer.epsilon
+    with pytest.raises(OperatorError):
+        site.execute("describe", site.base, 2, columns=initial.columns)
+    site.execute("first", None)
+    assert site.trainer.epsilon == spent
+    assert site.execute("describe", site.base, 2, columns=initial.columns, has_column_counts=True).counts

@@ -128,6 +128,13 @@ def test_only_other_content_is_a_revision(tmp_path):
     assert revisions == [0, 0, 1]
 
 
+def test_declaring_the_encoding_is_no_revision(tmp_path):
+    path = tmp_path / "rows.csv"
+    path.write_text("a")
+    for data in (Data("table", path), Data("table", path, encoding="cp1252")):
+        assert count_revisions(tmp_path, "rows", data, take_snapshot([path])) == 0
+
+
 def test_edited_settings_apply_only_after_a_reload(tmp_path):
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL_CONFIG)
