@@ -90,7 +90,7 @@ class Trainer:
 
     def assign(self, round_: int, base: Digest) -> Assignment:
         """Assign a training round."""
-        return self.node.assign(WorkOrder("train", round_, base, self.study, classes=3))
+        return self.node.assign(WorkOrder("train", round_, base, self.study, classes=3, study_round=round_))
 
     def train(self, round_: int, base: Digest) -> WorkResult | None:
         """Run a training round, and wait until the trained model is evaluated."""
