@@ -31,7 +31,7 @@ def with_options(task, **options):
     ],
 )
 def test_omitted_option_is_written_only_where_it_applies(task, added):
-    study = study_from_mapping({"name": "s", "task": task, "privacy": {"exchange": "sum"}})
+    study = study_from_mapping({"name": "s", "task": task, "privacy": {"exchange": "sum"}, "rounds": {"last": 9}})
     assert study.task.options == task["options"] | added
 
 
