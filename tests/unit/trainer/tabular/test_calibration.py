@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from appliance.aggregation.column_statistics import with_statistics
+from appliance.aggregation.column_statistics import ColumnSums, with_statistics
 from appliance.aggregation.model_description import role_by_name
 from appliance.aggregation.norm_limits import limited_sites
 from appliance.aggregation.serialization import parse_model
@@ -39,7 +39,8 @@ def write_noise(path, rows):
 
 
 def train(trainer, rounds):
-    model = with_statistics(trainer.initial_model(), trainer.column_sums().pooled_statistics())
+    sums = ColumnSums.from_table(trainer.task.table, None)  # a private trainer gives no exact sums
+    model = with_statistics(trainer.initial_model(), sums.pooled_statistics())
     for round_ in range(1, rounds + 1):
         model = trainer.train(model, round=round_, stop=Event()).weights
     return model
