@@ -1,11 +1,16 @@
 """Formats TOML's keys and values on one line, for generated files and for the settings that messages advise."""
 
 from collections.abc import Sequence
-from pathlib import Path
+from typing import Protocol
 
 from appliance.common.invisible_characters import is_visible
 
-Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
+
+class _Path(Protocol):
+    def __fspath__(self) -> str: ...
+
+
+Value = str | int | float | bool | _Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 
 
 def format_setting(key: str | Sequence[str], value: Value) -> str:
@@ -33,7 +38,7 @@ def format_value(value: Value) -> str:
         settings = ", ".join(format_setting(key, item) for key, item in value.items())
         return f"{{{settings}}}"
 
-    scalar = str(value) if isinstance(value, Path) else value
+    scalar = value if isinstance(value, int | float) else str(value)
     return _escape_invisible(tomlkit.item(scalar).as_string())
 
 

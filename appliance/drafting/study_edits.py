@@ -5,10 +5,6 @@ import tomllib
 from collections.abc import Mapping
 from typing import Any
 
-import tomlkit
-from tomlkit.exceptions import TOMLKitError
-from tomlkit.items import InlineTable, Table
-
 from appliance.common.errors import OperatorError
 from appliance.common.toml_text import Value, format_setting
 from appliance.drafting.study_text import pair
@@ -24,6 +20,8 @@ def with_keys(
         values: the value of each key. None removes the key.
         notes: the comments of the keys that are new.
     """
+    from tomlkit.exceptions import TOMLKitError  # noqa: PLC0415 - most commands edit no study
+
     path = section.split(".") if section else []
     expected = tomllib.loads(text)
     expected_table = expected
@@ -47,6 +45,8 @@ def with_keys(
 
 
 def _edit(text: str, path: list[str], values: Mapping[str, Value | None], notes: Mapping[str, str]) -> str:
+    import tomlkit.items  # noqa: PLC0415 - most commands edit no study
+
     document = tomlkit.parse(text)
     table: Any = document
     is_inline = False
@@ -56,14 +56,14 @@ def _edit(text: str, path: list[str], values: Mapping[str, Value | None], notes:
                 return _edit(f"{text.rstrip()}\n\n[{'.'.join(path)}]\n", path, values, notes)
             table[name] = tomlkit.inline_table()
         table = table[name]
-        is_inline = is_inline or isinstance(table, InlineTable)
+        is_inline = is_inline or isinstance(table, tomlkit.items.InlineTable)
 
     for key, value in values.items():
         if value is None:
             table.pop(key, None)
             continue
 
-        takes_comment = isinstance(table, Table) and not is_inline and key not in table
+        takes_comment = isinstance(table, tomlkit.items.Table) and not is_inline and key not in table
         note = notes.get(key, "") if takes_comment else ""
         item: Any = tomlkit.parse(pair(key, value, note)).item(key)
         if is_inline:

@@ -5,11 +5,16 @@ from pathlib import Path
 from appliance.common.data_problems import DataProblem
 
 
+class GuessWarning(str):
+    """A table's warning of a guess that can change any cell. Every command that reads the table must show it."""
+
+
 class WarningLine(str):
     """A line that is a warning. ``file`` is set if it begins with a file's name."""
 
     file: Path | None = None
     problem: DataProblem | None = None
+    is_guess: bool = False
     mismatch: str = ""
     """For a column that matches a study poorly, the warning without its prefix."""
 
@@ -18,6 +23,7 @@ def warning_line(text: str, problem: DataProblem | None = None) -> WarningLine:
     """Return a report's line that warns of ``text``."""
     line = WarningLine(f"WARNING: {text}")
     line.problem = problem
+    line.is_guess = isinstance(text, GuessWarning)
     return line
 
 
@@ -25,4 +31,5 @@ def with_file(warning: WarningLine, file: Path) -> WarningLine:
     """Return a warning with a file's name before it. The result has no ``problem``."""
     line = WarningLine(f"{file}: {warning}")
     line.file = file
+    line.is_guess = warning.is_guess
     return line

@@ -10,6 +10,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_decoding import detect_encoding, is_unicode
 from appliance.common.toml_text import format_setting
 from appliance.tables.byte_stream import ByteStream
+from appliance.tables.report_lines import GuessWarning
 
 _BLOCK_BYTES = 2**20
 ENCODING_REMEDY = "save the file as CSV UTF-8, or set its encoding in node.toml, under this data"
@@ -54,10 +55,11 @@ class TextEncoding(NamedTuple):
         if not self.is_guessed:
             return []
         setting = format_setting("encoding", self.name)
-        return [
+        text = (
             f"the file is not Unicode, and is read as {self.name}, which is a guess. Check its letters, and in "
             f"node.toml, under this data, set {setting} or the right encoding"
-        ]
+        )
+        return [GuessWarning(text)]
 
 
 def read_sample(stream: ByteStream) -> bytes:

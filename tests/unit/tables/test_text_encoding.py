@@ -1,15 +1,18 @@
 """CSV files in any encoding: Unicode is read exactly, and any other encoding is declared or named."""
 
+import logging
+
 import pyarrow as pa
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.protocol.settings import Data
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables import text_encoding
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.file_formats import open_table
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
+from appliance.trainer.loading.task_loader import load_task
 
 HEADER = "income,town\n"
 PLAIN_ROWS = "1,Paris\n" * 40
@@ -87,3 +90,10 @@ def test_written_table_keeps_the_encoding(path, encoding):
     target = path.with_name("out.csv")
     write_table(Table(path), target, {"score": pa.array([1])})
     assert target.read_bytes() == '"income","town","score"\n"1","Genève",1\n'.encode(encoding)
+
+
+def test_loading_a_task_logs_a_guessed_encoding_as_a_warning(path, caplog):
+    path.write_bytes((HEADER + "".join(f"{income},Genève\n" for income in range(100))).encode("cp1252"))
+    task = TaskSettings("tabular", "rows", options={"label": "income", "categories": {"town": 4}})
+    load_task(task, Data("table", path), path.parent, None)
+    assert any("cp1252" in record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)

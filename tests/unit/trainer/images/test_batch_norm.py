@@ -127,10 +127,10 @@ def test_private_draft_that_could_not_run_is_refused(data, choices, remedy):
         draft(data, epsilon=8.0, **choices)
 
 
-def test_network_without_the_key_keeps_its_momentum():
+def test_network_without_the_key_is_adaptive():
     network = build_network(ImageOptions(CLASSES, "mobilenet_v3_small"), None)
     network(torch.randn(2, 3, 32, 32))
-    assert {(layer.training, layer.momentum) for layer in batch_norm_layers(network)} == {(True, 0.01)}
+    assert {(layer.training, layer.momentum) for layer in batch_norm_layers(network)} == {(True, 1.0)}
 
 
 @pytest.mark.parametrize("architecture", ["mnasnet0_5", "efficientnet_b0"])
