@@ -95,6 +95,7 @@ nav:
       - Monitoring and logs: operations/monitoring.md
       - Backup and recovery: operations/backup-and-recovery.md
       - Upgrade: operations/upgrade.md
+      - Earlier releases: operations/earlier-releases.md
       - Audit: operations/audit.md
       - Troubleshooting: operations/troubleshooting.md
   - Concepts:
@@ -154,6 +155,4 @@ nav:
       - Architecture: internals/architecture.md
       - Consensus: internals/consensus.md
       - Protocol: internals/protocol.md
-      - Earlier upgrades: internals/earlier-upgrades.md
-      - Earlier protocols: internals/earlier-protocols.md
       - Security tests and measurements: internals/threats.md

@@ -30,7 +30,7 @@ added=$(grep -sLx rpm %{tree}/lib/python*/site-packages/*.dist-info/INSTALLER | 
 if [ -n "$added" ]; then
     echo "%%{name}: these added libraries would be lost with Python %{python_version}:" >&2
     dirname $added >&2
-    echo "Move them to your own environment first; see 'Switch to Python 3.12' in docs/internals/earlier-upgrades.md" >&2
+    echo "Move them to your own environment first; see 'Switch to Python 3.12' in docs/operations/earlier-releases.md" >&2
     exit 1
 fi}
 

@@ -298,8 +298,8 @@ OTHER_ANCHOR = _anchor_fault(
 NEW_INTERMEDIATE = _anchor_fault(
     finding="the cluster has not committed the intermediate CA of this node's certificate",
     command="p2pfl-node member create --replace",
-    advice="If this lasts, run p2pfl-node pki install again, which names the cause. If it can't, a majority must replace "
-    "the anchor",
+    advice="If this lasts, run p2pfl-node pki install again, which names the cause. Otherwise a majority must "
+    "replace the anchor",
 )
 CRL_TOO_LARGE = _anchor_fault(
     "a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it"

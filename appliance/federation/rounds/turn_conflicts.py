@@ -106,7 +106,7 @@ class TurnConflicts:
         if state.study.privacy.epsilon is not None:
             budget_sites = frozenset(site for site in servers if self._programs[site].has_budget)
 
-        keeps_state = bool(state_sites) or _has_residual(state) or state.progress.predates_upgrade
+        keeps_state = bool(state_sites) or _has_residual(state)
         has_only_trainers = all(server == "trainer" for server in servers.values())
         return _Demands(
             state=state,
@@ -169,8 +169,6 @@ def _find_reason(holder: _Demands, candidate: _Demands) -> str:
     if not candidate.state.study.kind.has_model:
         return ""  # an analysis is short, and no site's own program takes its work
 
-    if holder.state.progress.predates_upgrade:
-        return "that study's schedule counts the rounds of all studies"
     if reason := _find_site_reason(holder, candidate):
         return reason
 

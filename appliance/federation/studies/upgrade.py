@@ -5,7 +5,6 @@ The upgrade's effects and texts enter the replicated state, so they must stay by
 
 from msgspec.structs import replace
 
-from appliance.analysis.versions import analysis_fingerprint
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import STATISTICS_ROUND
 from appliance.protocol.operator_requests import (
@@ -25,7 +24,7 @@ from appliance.protocol.operator_requests import (
 )
 
 _ANALYSIS_VERSION = 4
-"""The version of the analyses that protocol 8 continues."""
+"""The version of the analyses that protocol 8 continues. It is the last word of their fingerprints."""
 _ClusterRequest = (
     AcceptAnchors | AddMember | AdmitMember | Demote | EnableBft | Finalize | Promote | RemoveMember | UpdateMember
 )
@@ -46,7 +45,7 @@ def find_obstacle(state: StudyState) -> str:
     """Return why a study can't continue under protocol 8; otherwise an empty string."""
     study = state.study
     if not study.kind.has_model:
-        if state.initial.task == analysis_fingerprint(study.task, _ANALYSIS_VERSION):
+        if state.initial.task.endswith(f" {_ANALYSIS_VERSION}"):
             return ""
         return "its sums follow the rules of release 0.5 or earlier"
 
