@@ -38,9 +38,9 @@ def test_signing_request_in_a_directory_with_a_space():
 
 
 def test_classes_with_shell_characters():
-    [warning] = class_order_warnings("income", [">50K", "a b"])
+    [warning] = class_order_warnings("income", ["x>y", "a b"])
 
-    assert paste(r"--class .*", warning) == ["--class", "a b", "--class", ">50K"]
+    assert paste(r"--class .*", warning) == ["--class", "a b", "--class", "x>y"]
 
 
 def test_next_step_with_a_configuration_in_a_directory_with_a_space():

@@ -116,6 +116,18 @@ async def test_start_rejects_invalid_study_with_one_line_error(
     assert fake.started == []
 
 
+async def test_rejection_by_the_node_keeps_its_fields(file: Path, fake: FakeNode, monkeypatch) -> None:
+    error = OperatorError("a", kind="round-open", remedy="b", command=["c", "d e"])
+
+    def refuse() -> None:
+        raise error
+
+    monkeypatch.setattr(fake, "_raise_if_refusing", refuse)
+    with pytest.raises(OperatorError) as raised:
+        await _with_node(file, fake, lambda node: node.pause("loans"))
+    assert raised.value.fields == error.fields
+
+
 async def test_approve_refuse_pause_resume_and_stop_send_requests(file: Path, fake: FakeNode) -> None:
     def decide(node: Node) -> None:
         [loans] = node.studies()

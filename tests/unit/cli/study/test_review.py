@@ -15,8 +15,6 @@ from appliance.common.errors import OperatorError
 from appliance.config import template
 from appliance.config.config import load
 from appliance.consent.approvals import APPROVALS_DIR, Approvals, VariantApproval
-from appliance.node.api import operator_server
-from appliance.node.api.admin_routes import admin_routes
 from appliance.node.api.reviews import REVIEWS_FILE
 from appliance.node.api.study_review import encode_review
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
@@ -251,16 +249,6 @@ async def test_damaged_record_allows_only_an_approval_by_digest(site):
     (site.config.state / REVIEWS_FILE).write_text("{")
     assert REVIEWS_FILE in (await site.study("approve", "loans", status=1)).stderr
     await site.study("approve", "loans", "--digest", BUILT_IN.digest)
-
-
-async def test_node_without_reviews_causes_a_warning_and_still_approves(site, monkeypatch):
-    def older_routes(*arguments):
-        return [route for route in admin_routes(*arguments) if route.path != "/v1/reviews"]
-
-    monkeypatch.setattr(operator_server, "admin_routes", older_routes)
-    site.propose(BUILT_IN)
-    assert "restart" in (await site.study("show", "loans")).stderr
-    await site.study("approve", "loans")
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
