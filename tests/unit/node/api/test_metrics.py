@@ -62,6 +62,7 @@ def test_metrics_reflect_node_status(node: FakeNode, tmp_path: Path, monkeypatch
         "judged": evaluation,
         "sites": sites,
         "faults": faults,
+        "fault_areas": ["certificate", "state"],
         "studies": studies,
         "study": "loans",
     }
