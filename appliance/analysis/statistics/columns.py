@@ -12,7 +12,6 @@ from appliance.analysis.interface import MISSING, DatedRows
 from appliance.analysis.statistics.conditions import Condition, Range, is_local_time, to_number
 from appliance.analysis.statistics.methods import Cox, Method, Poisson, Regression, Survival
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.versions import LOCAL_TIME_VERSION
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 
@@ -140,10 +139,8 @@ def read_all_rows(rows: DatedRows, options: Options) -> Columns:
         codes = rows.categories(column, values)
         arrays[column] = np.where(codes == MISSING, len(values), codes)
 
-    local_times = {}
-    if options.version >= LOCAL_TIME_VERSION:
-        compared = {column for column, bound in options.bounds() if is_local_time(bound)}
-        local_times = {column: rows.local_times(column) for column in sorted(compared) if rows.holds_dates(column)}
+    compared = {column for column, bound in options.bounds() if is_local_time(bound)}
+    local_times = {column: rows.local_times(column) for column in sorted(compared) if rows.holds_dates(column)}
     for name, derived in options.derived.items():
         arrays[name] = derived.compute(arrays, options.categories, local_times)
 

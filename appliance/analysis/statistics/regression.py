@@ -46,7 +46,6 @@ from appliance.analysis.statistics.validation import fit_and_validate
 from appliance.analysis.versions import (
     COLLINEAR_TERMS_VERSION,
     DIAGNOSTICS_VERSION,
-    TIED_TIMES_VERSION,
     WITHHOLDING_VERSION,
 )
 from appliance.common.small_counts import MIN_ROWS
@@ -177,9 +176,7 @@ def _cox_table(analysis: Cox, columns: Columns, counts: ModelCounts) -> Sums[Res
     names = options.coefficients(analysis.terms)
     design = _design(columns, analysis.terms)
     is_event = columns[analysis.event] == 1
-    times = columns[analysis.time]
-    if options.version >= TIED_TIMES_VERSION:
-        times = likelihoods.merge_near_ties(times)
+    times = likelihoods.merge_near_ties(columns[analysis.time])
     likelihood = likelihoods.cox(design, times=times, is_event=is_event, weights=weights)
 
     total_weight = yield from _total_weight(analysis, columns, rows)

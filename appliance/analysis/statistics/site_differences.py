@@ -72,7 +72,7 @@ def count_sites(rows: SiteRows, columns: Columns, options: Options) -> Sums[Cove
     has_dates = [name in options.numbers and rows.holds_dates(name) for name in names]
     has_values = [columns.has_values([name]).any() for name in names]
     flags: list[ArrayLike] = [has_values, has_dates]
-    if options.where_only:  # other studies keep the sums of earlier releases
+    if options.where_only:  # other studies lack this sum, and their stored totals must recompute
         flags.append([_has_rare_selection(rows, name, options) for name in options.where_only])
 
     sites, value_totals, date_totals, *rare_totals = yield [1, *flags]

@@ -12,7 +12,7 @@ from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.file_formats import open_table
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
-from appliance.trainer.loading.task_loader import load_task
+from appliance.trainer.loading.task_loader import load
 
 HEADER = "income,town\n"
 PLAIN_ROWS = "1,Paris\n" * 40
@@ -95,5 +95,5 @@ def test_written_table_keeps_the_encoding(path, encoding):
 def test_loading_a_task_logs_a_guessed_encoding_as_a_warning(path, caplog):
     path.write_bytes((HEADER + "".join(f"{income},Genève\n" for income in range(100))).encode("cp1252"))
     task = TaskSettings("tabular", "rows", options={"label": "income", "categories": {"town": 4}})
-    load_task(task, Data("table", path), path.parent, None)
+    load(task, Data("table", path), path.parent, None)
     assert any("cp1252" in record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)
