@@ -21,6 +21,7 @@ INTENDED_CHANGES = (
     "given / node.toml / cluster.protocol:",
     "answers / GET /v1/status / studies[].repeats_model:",
     "answers / GET /v1/studies [] / view.repeats_model:",
+    "answers / GET /v1/work / limits_rows_per_person:",
     "package / problems: model-repeated ",
     *(
         f"python / {module}.Task.{name}:"

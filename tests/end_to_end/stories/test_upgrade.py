@@ -139,8 +139,8 @@ def test_paused_study_resumes_after_the_upgrade_and_a_site_can_go_back_before(tm
         install(node2, OLD)
         install(node1)
         wait_until_named(cluster, node0, behind=[node2])
-        assert cluster.protocols() == {PREVIOUS_VERSION}
-        assert node2.lineage == node0.lineage
+        cluster.wait(lambda: node2.lineage == node0.lineage, "release 0.8 reads the lineage")
+        cluster.wait(lambda: cluster.protocols() == {PREVIOUS_VERSION}, "all nodes have applied their logs")
 
         install(node2)
         node2.check_output("study", "resume", "loans")

@@ -408,7 +408,9 @@ CASES = {
     "demotion": case(INVALID, make_membership("abc").with_learner("d", "d")),
     "other address": case(INVALID, replace(FOUR, voters={**FOUR.voters, "d": "x"})),
     "compressed membership": case(
-        INVALID, Entry(1, 1, "members", zlib.compress(encode_membership(WITH_LEARNER))), protocol=1
+        INVALID,
+        signed("c", AddMember("e", "host")),
+        Entry(1, 1, "members", zlib.compress(encode_membership(WITH_LEARNER))),
     ),
     "same members": case(INVALID, FOUR),
     "BFT mode on": case(VALID, FOUR, members=make_membership("abcd", bft_mode=False)),
@@ -511,7 +513,7 @@ CASES = {
     "protocol signature as a request": case(INVALID, signed("c", AcceptProtocol(PROTOCOL_VERSION, 1))),
     "promotion request of a voter": case(INVALID, signed("c", Promote())),
     # Protocol upgrade
-    "upgrade": case(VALID, upgrade(), AUTHORIZED, protocol=1),
+    "upgrade": case(VALID, upgrade(), MULTI_LABEL, protocol=1),
     "second upgrade": case(INVALID, upgrade()),
     "upgrade to an unknown protocol": case(INVALID, upgrade(protocol=99)),
     "upgrade without a voter": case(INVALID, upgrade("abc"), protocol=1),
@@ -573,7 +575,9 @@ CASES = {
     "rollback to a later version": case(INVALID, replace(REQUESTED_ROLLBACK, rolled_back_to=7), before=TRAINED),
     "repeated rollback": case(
         INVALID,
+        AUTHORIZED,
         REQUESTED_ROLLBACK,
+        signed("c", AuthorizeRollback(REQUEST, SEALED_STUDY.digest, 0)),
         replace(REQUESTED_ROLLBACK, version=4, round=4, base=DIGESTS[0]),
         before=TRAINED,
     ),
@@ -632,6 +636,7 @@ CASES = {
     "rollback that the sum's metrics call for": case(VALID, SUM_TO_BEST, before=FOURTH, unmasked=unmask_result(4, BAD)),
     "rollback with invented metrics": case(INVALID, SUM_TO_BEST, before=FOURTH, unmasked=unmask_result(4, GOOD)),
     "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS, waited_s=600.0),
+    "rollback to the best model without a sum": case(INVALID, SUM_TO_BEST, before=THREE_SUMS),
     "sum abandoned at the deadline": case(VALID, ABANDONED, before=MASKED, waited_s=600.0),
     "other base at the deadline": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
     "second sum of the same sites": case(VALID, masked(SAME_SITES), before=AFTER_ABANDONED_SUM, cohort=SAME_SITES),
