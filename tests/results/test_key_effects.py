@@ -137,7 +137,7 @@ TABULAR_CHANGES = [
     Change("task.options.trees.monotone", {"a": "decreasing"}),
     Change("task.options.unlisted_buckets", 8, given=LISTED),
     Change("task.options.unlisted_buckets", 8, given={"task.options.categories": {"ward": 4}}),
-    Change("task.options.calibrate", value=False),
+    Change("task.options.calibrate", value=True),
     Change("task.options.where", {"b": {"from": -1}}),
     Change("task.options.derived", {"c": {"of": "a", "transform": "square"}}, given=DERIVED),
 ]
@@ -156,7 +156,7 @@ IMAGE_CHANGES = [
     Change("task.options.held_out", 0.4),
     Change("task.options.group", r"p\d+"),
     Change("task.options.label", "finding"),
-    Change("task.options.copies", "separate"),
+    Change("task.options.copies", "together"),
     Change("task.options.last_layer", "lda", given=SUM | {"rounds.last": 3}),
 ]
 STATISTICS_CHANGES = [
