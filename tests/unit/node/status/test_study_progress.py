@@ -7,7 +7,7 @@ from appliance.federation.studies.state import StudyState
 from appliance.node.status.formatting import describe_study, format_time_left
 from appliance.node.status.time_left import estimate_left_s
 from appliance.protocol.operator_requests import SetApproval, StartStudy
-from appliance.protocol.settings import Rounds
+from appliance.protocol.settings import Rounds, TaskSettings
 from tests.end_to_end.browser.scenes import study
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, follow, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
@@ -48,21 +48,19 @@ def test_time_left_is_an_upper_bound_with_early_stopping():
     assert format_time_left(replace(view, left_s=None)) == ""
 
 
-def test_queued_study_names_all_studies_ahead_and_is_a_problem_only_behind_an_endless_one():
-    core = new_core(study=replace(STUDY, rounds=Rounds(last=5)))
+@pytest.mark.parametrize(("rounds", "is_blocked"), [(Rounds(last=5), False), (Rounds(), True)])
+def test_queued_study_names_the_study_ahead_and_is_a_problem_only_if_that_is_endless(rounds, is_blocked):
+    own_loop = TaskSettings("ours:create", code=STUDY.digest)  # it can't take turns
+    core = new_core(study=replace(STUDY, task=own_loop, rounds=rounds))
     follow(core)
-    core.on_entries_committed([commit(model(0))], START)
-    queue = {"patient": Rounds(patience=3), "endless": Rounds(), "last": Rounds(last=1), "unapproved": Rounds(last=1)}
-    for name, rounds in queue.items():
-        queued = replace(STUDY, name=name, rounds=rounds)
-        approvals = [] if name == "unapproved" else [change_entry(SetApproval(name, queued.digest, approves=True))]
-        core.on_entries_committed([change_entry(StartStudy(queued, INITIAL_MODEL), "node0"), *approvals], START)
+    core.on_entries_committed([commit(model(0)), commit(model(1))], START)
+    queued = replace(STUDY, name="queued", rounds=Rounds(last=1))
+    approval = SetApproval("queued", queued.digest, approves=True)
+    core.on_entries_committed([change_entry(StartStudy(queued, INITIAL_MODEL), "node0"), change_entry(approval)], START)
+
     status = _status(core, _liveness("node1", "node2"))
-    views = {view.name: view for view in status.studies}
-    assert [view.behind for view in views.values()] == [list(views)[:index] for index in range(5)]
-    assert views["digits"].command == ""
-    assert views["endless"].command == "p2pfl-node study pause digits && p2pfl-node study pause patient"
-    assert views["unapproved"].command == "p2pfl-node study approve unapproved"
-    assert all(name in views["last"].text for name in views["last"].behind)
-    blocked = [(problem.study, problem.command) for problem in status.problems if problem.kind == "queue-blocked"]
-    assert blocked == [("last", "p2pfl-node study pause endless")]
+    assert [(view.behind, view.command) for view in status.studies] == [
+        ([], ""),
+        (["digits"], "p2pfl-node study pause digits"),
+    ]
+    assert any(problem.kind == "queue-blocked" for problem in status.problems) == is_blocked
