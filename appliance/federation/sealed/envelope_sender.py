@@ -77,7 +77,6 @@ class EnvelopeSender:
             raise RemoteError("forwarded an envelope that is not addressed to the leader")
         min_update_bytes = padded_length(weights_bytes=1)
         if len(message.envelope) < min_update_bytes:
-            # A model request must come directly from its author, because the leader limits these requests per peer.
             raise RemoteError("forwarded an envelope that is not an update")
 
         sealed = EnvelopeMessage(message.envelope)
@@ -88,19 +87,6 @@ class EnvelopeSender:
             if hop is None:
                 raise RemoteError("forwarded the same envelope too often")
             self._route(sealed, hop)
-
-    def send_request(self, sealed: EnvelopeMessage) -> None:
-        """Send a model request without anonymous routing: it is no secret that a node lacks a model."""
-        self._deliver(sealed)
-
-    def send_reply(self, peer: NodeName, sealed: EnvelopeMessage | None) -> None:
-        """Send a model to the peer that delivered the request, or to all nodes in ``broadcast`` mode."""
-        if sealed is None:
-            return
-        if self._is_direct:
-            self._mesh.send(peer, sealed)
-        else:
-            self.broadcast(sealed)
 
     def broadcast(self, sealed: EnvelopeMessage | None) -> None:
         """Send an envelope to all nodes, including this one. Only its recipient can decrypt it."""

@@ -18,13 +18,12 @@ from appliance.cluster.crypto.envelope.padding import pad, padded_length
 from appliance.cluster.crypto.envelope.seal import open_envelope, seal_parts
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.clock import wall_clock
-from appliance.common.ids import Digest, Monotonic, NodeName
+from appliance.common.ids import Monotonic, NodeName
 from appliance.federation.sealed.blind_tokens import SEED_BYTES, Token, TokenClient
 from appliance.protocol.messages import (
     EnvelopeMessage,
     LeaderKeyAnnouncement,
     MeshMessage,
-    ModelRequest,
     Receipt,
     RelayedEnvelope,
     RoundAnnouncement,
@@ -52,7 +51,6 @@ class Impostor:
         announcement, round_announcement: the leader's latest key announcement and round announcement.
         token: its token for the open round.
         receipts: the leader's replies to its updates.
-        models: the number of models received from the leader.
     """
 
     def __init__(self, cluster: Cluster, name: NodeName) -> None:
@@ -62,7 +60,6 @@ class Impostor:
         self.round_announcement: RoundAnnouncement | None = None
         self.token: Token | None = None
         self.receipts: dict[bytes, Receipt] = {}
-        self.models = 0
         self.mesh = VirtualMesh(
             name,
             cluster.configs[name].cluster.members,
@@ -100,10 +97,7 @@ class Impostor:
             key = self._reply_keys.get(parse_header(message.envelope).key_id)
             if key is not None:
                 reply = decode_to_participant(open_envelope(message.envelope, PrivateKey(key, secret=REPLY_SECRET)))
-                if isinstance(reply, Receipt):
-                    self.receipts[reply.update_id] = reply
-                else:
-                    self.models += 1
+                self.receipts[reply.update_id] = reply
 
     def _on_round_announcement(self, round_announcement: RoundAnnouncement) -> None:
         """Request a token for each new round, as an honest participant does."""
@@ -157,17 +151,9 @@ class Impostor:
         """Broadcast arbitrary content, encrypted for the leader like an update."""
         self.mesh.broadcast(EnvelopeMessage(self._seal(content, padded_length(len(content)))))
 
-    def request_model(self, digest: Digest, *, length: int = padded_length(0), by_way_of: NodeName = "") -> None:
-        """Request a model from the leader, optionally through a relay."""
-        assert self.announcement is not None
-        key = self.new_key()
-        self._reply_keys[public_key_id(public_der(key))] = key
-        request = encode(ModelRequest(digest, public_der(key), REPLY_SECRET))
-        envelope = self._seal(request, length)
-        if by_way_of:
-            self.mesh.send(by_way_of, RelayedEnvelope(envelope))
-        else:
-            self.mesh.send(self.announcement.leader, EnvelopeMessage(envelope))
+    def relay_sealed(self, content: bytes, relay: NodeName) -> None:
+        """Ask a member to forward an envelope that is too short for an update."""
+        self.mesh.send(relay, RelayedEnvelope(self._seal(content, padded_length(0))))
 
     def _seal(self, content: bytes, length: int) -> memoryview:
         assert self.announcement is not None

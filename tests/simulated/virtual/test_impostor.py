@@ -164,19 +164,8 @@ async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_model_requests_are_rate_limited(tmp_path: Path) -> None:
-    """A member gets a few models per round, and can't relay a request or disguise it as an update."""
+async def test_only_updates_are_forwarded(tmp_path: Path) -> None:
     async with cluster_with_impostor(tmp_path) as (cluster, impostor):
-        before, began = len(cluster.lineage), cluster.loop.time()
-        while cluster.loop.time() < began + 20:
-            impostor.request_model(cluster.lineage[-1].digest)
-            await cluster.run(0.1)
-        rounds = len(cluster.lineage) - before + 1
-        assert 0 < impostor.models <= 4 * rounds + 2
-        assert cluster.find_logs("rejected a model request from node2")
-
-        impostor.request_model(cluster.lineage[-1].digest, by_way_of="node0" if cluster.leader == "node1" else "node1")
-        impostor.request_model(cluster.lineage[-1].digest, length=20_000)
+        impostor.relay_sealed(b"no update", "node0" if cluster.leader == "node1" else "node1")
         await cluster.run(1)
         assert "forwarded an envelope that is not an update" in {reason for _, _, reason in cluster.network.rejections}
-        assert cluster.find_logs("rejected an envelope delivered by node2: the model request has the wrong length")
