@@ -1,13 +1,16 @@
 """The state that an optimizer's own state dict lacks: parameters outside the model, and accumulated gradients."""
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
+
+_step_listeners: set[Callable[[Optimizer], None]] = set()
 
 
 def find_outside_parameters(keep: Sequence[Any], inside: Iterable[Tensor]) -> list[Tensor]:
@@ -35,8 +38,12 @@ class PendingGradients:
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         """Observe the optimizers' steps, so that gradients which they have applied need not be stored."""
-        with register_optimizer_step_post_hook(self._on_step):
+        _register_step_hook()
+        _step_listeners.add(self._on_step)
+        try:
             yield
+        finally:
+            _step_listeners.discard(self._on_step)
 
     def state_dict(self) -> dict[int, Tensor]:
         if self._applied and all(_is_unchanged(*sample) for sample in self._applied.values()):
@@ -62,11 +69,25 @@ class PendingGradients:
             else:
                 parameter.grad.detach().zero_()
 
-    def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def _on_step(self, optimizer: Optimizer) -> None:
         for parameter in reversed(optimizer.param_groups[-1]["params"]):
             if parameter.grad is not None:
                 self._applied[id(optimizer)] = parameter, parameter.grad, parameter.grad._version
                 return
+
+
+@functools.cache
+def _register_step_hook() -> None:
+    """Register one hook, and never remove it.
+
+    The garbage collector may close an abandoned loop during a step, and PyTorch fails if its hooks change then.
+    """
+    register_optimizer_step_post_hook(_notify_step_listeners)
+
+
+def _notify_step_listeners(optimizer: Optimizer, *_: Any) -> None:
+    for listener in _step_listeners.copy():
+        listener(optimizer)
 
 
 def _is_unchanged(parameter: Tensor, gradient: Tensor, version: int) -> bool:
