@@ -22,10 +22,10 @@ from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.shell import format_command
+from appliance.common.toml_text import Value
 from appliance.common.wrapping import format_warning
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
 from appliance.config.config import load
-from appliance.config.template import Value
 from appliance.config.toml import parse_toml, read_config_text
 from appliance.node.membership.identities import verify_cluster_file
 from appliance.node.membership.member_addresses import find_address_error

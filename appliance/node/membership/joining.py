@@ -17,9 +17,9 @@ from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.toml_text import Value
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
 from appliance.config.config import DEFAULT_PATH, load, parse_config
-from appliance.config.template import Value
 from appliance.config.toml import parse_toml, read_config_text
 from appliance.node.membership.disaster_recovery import open_for_recovery
 from appliance.node.membership.handler import RESTORED_MARKER

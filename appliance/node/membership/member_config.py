@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from appliance.common.errors import OperatorError
-from appliance.config.template import HEADER, Value, format_key, format_value, render_nested_table, render_pairs
+from appliance.common.toml_text import Value, format_key, format_value
+from appliance.config.template import HEADER, render_nested_table, render_pairs
 
 KeyPath = tuple[str, ...]
 _COMMENTS = {
