@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 
-from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget, find_budget_conflict
 from appliance.jobs.job import Caller, Job
@@ -36,6 +35,8 @@ class Readiness(Struct, frozen=True):
 
     columns: list[str] = []
     problems: list[str] = []
+    doubts: list[str] = []
+    """What the review could not find out."""
     doubtful_packages: list[str] = []
     """See ``Assessment``."""
     other_versions: list[str] = []
@@ -91,8 +92,6 @@ class ReviewJob(Job[Readiness], frozen=True):
 
         run = assessment.run or DryRun()
         problems += run.column_warnings
-        if run.doubt:
-            problems.append(f"unknown: {run.doubt}")
 
         columns, usage = self._report_columns()
         mismatches = [line.mismatch for line in columns if isinstance(line, WarningLine) and line.mismatch]
@@ -101,6 +100,7 @@ class ReviewJob(Job[Readiness], frozen=True):
         return Readiness(
             columns=[line for line in columns if line not in problems],
             problems=problems,
+            doubts=[run.doubt] if run.doubt else [],
             doubtful_packages=assessment.doubtful_packages,
             other_versions=assessment.other_versions,
             budget_shortage=budget_shortage or run.budget_warning,
@@ -110,7 +110,7 @@ class ReviewJob(Job[Readiness], frozen=True):
         )
 
     def _assess(self) -> "Assessment":
-        from appliance.readiness.assessment import Assessment, Obstacle, assess_readiness
+        from appliance.readiness.assessment import Assessment, assess_readiness
 
         config = self.config
         environment = find_environment(config, self.study.task, default_python(config))
@@ -127,8 +127,7 @@ class ReviewJob(Job[Readiness], frozen=True):
             with errors_only(logging.getLogger("appliance")):
                 return assess_readiness(request, depth)
         except ImportError as error:
-            unknown = OperatorError(f"unknown: {describe_import_error(error)}")
-            return Assessment([Obstacle(unknown, "missing-software")])
+            return Assessment([], run=DryRun(doubt=describe_import_error(error)))
 
     def _find_budget_shortage(self) -> str:
         if not is_charged_to_ledger(self.study) or find_budget(self.study.task.data, self.config.data) is None:

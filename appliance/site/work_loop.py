@@ -12,7 +12,7 @@ from typing import Any
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.zero_copy import hash_buffer
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND
-from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
+from appliance.site.connection import RETRY_S, Connection, Ending, ProblemKind, RoundOverError
 from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
 from appliance.site.payloads import EncodedWeights
@@ -228,8 +228,8 @@ class WorkLoop:
             while not done.wait(interval_s):
                 work.steps.report(node)
                 with contextlib.suppress(OperatorError):  # the program's own next request meets the same error
-                    share, problem = work.latest_progress
-                    ending = Work(node, work.order).progress(share, problem)
+                    share, problem, kind = work.latest_progress
+                    ending = Work(node, work.order).progress(share, problem, kind=kind)
 
                     is_overdue = time.monotonic() > deadline
                     if not self.model.has_initial_weights:
@@ -270,7 +270,7 @@ class _LoopWork(Work):
     """Work whose interruptions the loop handles. Once the loop has ended, the interruptions are raised.
 
     Attributes:
-        latest_progress: the fraction done and the problem that the program last reported. Heartbeats repeat them.
+        latest_progress: the fraction done, the problem and its kind, as last reported. Heartbeats repeat them.
     """
 
     def __init__(self, loop: WorkLoop, order: Mapping[str, Any], base: Content) -> None:
@@ -278,12 +278,12 @@ class _LoopWork(Work):
         self._loop = loop
         self._base = base
         self._was_told_to_end = False
-        self.latest_progress = 0.0, ""
+        self.latest_progress: tuple[float, str, ProblemKind] = 0.0, "", "other"
         self.steps = StepReporter(self.number)
 
-    def progress(self, share: float, problem: str = "") -> Ending:
-        ending = super().progress(share, problem)
-        self.latest_progress = float(share), problem
+    def progress(self, share: float, problem: str = "", *, kind: ProblemKind = "other") -> Ending:
+        ending = super().progress(share, problem, kind=kind)
+        self.latest_progress = float(share), problem, kind
         if ending:
             self._was_told_to_end = True
         return ending

@@ -16,17 +16,11 @@ from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, Metric
 from appliance.protocol.settings import NonNegative
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
-from appliance.site.connection import Ending, FailureKind
+from appliance.site.connection import Ending, FailureKind, ProblemKind
 from appliance.task_types.registry import task_type
 
 WorkKind = Literal["first"] | RoundKind
 ScriptState = Literal["running", "finishing", "ended", "failed"]
-EXPORT_WAIT = "the trainer waits for a complete export of the data"
-"""Begins the ``Assignment.problem`` of a trainer whose files are being written."""
-LOADING = "the trainer is loading the data"
-"""Begins the text in a progress report, and of the wait in the status."""
-EVALUATION_FAILURE = "the evaluation has failed"
-"""Begins the ``Assignment.problem`` of a program that submits its work without metrics."""
 MAX_OUTCOME_LENGTH = 5000
 UNKNOWN_ORIGIN = "unknown"
 """The key of ``WorkOrder.origins`` for ancestors of the initial model whose studies the node does not know."""
@@ -338,6 +332,7 @@ class Assignment:
         hang: the text of the latest ``HangReport``.
         has_recovered: whether the program has got further than in the failed attempts before this one.
         problem: a warning for the operator that does not stop the work, or empty.
+        problem_kind: what ``problem`` is about; ``other`` if it is empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
         persons: the persons behind the scores that a script has reported.
         data_problem: the kind of problem that the trainer has found in its data, if any.
@@ -365,6 +360,7 @@ class Assignment:
         self.hang = ""
         self.has_recovered = False
         self.problem = ""
+        self.problem_kind: ProblemKind = "other"
         self.data_report: DataReport | None = None
         self.persons = SharedPersons()
         self.data_problem: DataProblem | None = None

@@ -9,13 +9,16 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "appliance"
 
 MESSAGE = re.compile(r"str\(\w*error\)|\b\w*error\.(cause|remedy|args)\b|\b(problem|fault)\.(what|todo)\b|view\.reason")
+AFFIX_TEST = re.compile(r"\b(reason|problem|failure)\.(starts|ends)with\b")
 TEXT_METHODS = {"replace", "startswith", "endswith", "removeprefix", "removesuffix", "partition", "split", "find"}
 REGEX_METHODS = {"search", "match", "fullmatch", "findall", "sub"}
 READS_LIBRARY_MESSAGES = {
     "cluster/mesh/dialer.py": "OpenSSL",
     "cluster/mesh/tcp.py": "asyncio",
+    "common/config_errors.py": "msgspec",
     "config/toml.py": "tomllib",
     "drafting/from_flower.py": "a Flower app",
+    "protocol/base.py": "msgspec",
     "tables/csv_reader.py": "PyArrow",
     "tables/file_formats.py": "PyArrow",
     "trainer/datasets/sample_datasets.py": "PyTorch",
@@ -54,8 +57,8 @@ def edits_or_searches_message(node):
             return is_message(target)
         case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[text]):
             return is_message(text)
-        case ast.Call(func=ast.Attribute(attr=method, value=text)) if method in TEXT_METHODS:
-            return is_message(text)
+        case ast.Call(func=ast.Attribute(attr=method, value=text) as function) if method in TEXT_METHODS:
+            return is_message(text) or AFFIX_TEST.search(ast.unparse(function)) is not None
         case ast.Call(func=ast.Attribute(attr=method), args=arguments) if method in REGEX_METHODS:
             return any(map(is_message, arguments))
     return False
@@ -78,7 +81,8 @@ def is_unquoted_argument(before, part):
 
 @pytest.mark.slow
 def test_no_module_edits_or_searches_a_message():
-    assert find_violations(edits_or_searches_message, MESSAGE, {"common/errors.py", *READS_LIBRARY_MESSAGES}) == []
+    sign = f"{MESSAGE.pattern}|{AFFIX_TEST.pattern}"
+    assert find_violations(edits_or_searches_message, sign, {"common/errors.py", *READS_LIBRARY_MESSAGES}) == []
 
 
 @pytest.mark.slow
@@ -93,6 +97,7 @@ def test_only_format_command_quotes_commands():
         (edits_or_searches_message, "'full' in str(error).lower()"),
         (edits_or_searches_message, "error.cause.replace(a, b)"),
         (edits_or_searches_message, "re.sub(a, b, str(error))"),
+        (edits_or_searches_message, "job_wait.reason.startswith(LOADING)"),
         (formats_command_itself, "shlex.quote(a)"),
         (formats_command_itself, "f'run p2pfl-node study start {study_file}'"),
         (formats_command_itself, "f'add --class {value}'"),

@@ -1,5 +1,6 @@
 """What this site lacks to take part in a study, for its review. None of the study's code runs."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,7 +11,6 @@ from appliance.config.reload import data_digest
 from appliance.consent.privacy_limit import find_budget
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.trainer_directory import can_read_trainer_dir
-from appliance.node.status.data_warnings import mentions_study
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.readiness.request import StudyStart
@@ -33,6 +33,13 @@ class SiteReview(NamedTuple):
     unusual: list[str]
 
 
+class _Gaps(NamedTuple):
+    """What this site lacks, and what can't be known yet."""
+
+    missing: Sequence[str] = ()
+    doubts: Sequence[str] = ()
+
+
 def review_site(
     details: StudyDetails,
     file: Path,
@@ -49,9 +56,10 @@ def review_site(
     try:
         found = run_job(job, LocalSite(file=file, config=config))
     except OperatorError as error:  # the rest of the review does not depend on the trainer
-        found = Readiness(problems=[f"unknown: {error}"])
+        found = Readiness(doubts=[str(error)])
 
     missing = list(found.problems)
+    doubts = list(found.doubts)
     if code_error:
         missing.append(code_error)
 
@@ -67,34 +75,38 @@ def review_site(
 
     if not details.view.includes(config.node):
         missing = [_NOT_INCLUDED]
-    elif not missing:
-        missing = _ask_node(details, config)
+        doubts = []
+    elif not missing and not doubts:
+        gaps = _ask_node(details, config)
+        missing += gaps.missing
+        doubts += gaps.doubts
         has_records = bool(start.origins) and can_read_trainer_dir(config)
         if details.view.proposal and study.initial is not None and not has_records:
-            missing.append("unknown: whether validation rows trained the initial model. The start checks that")
+            doubts.append("whether validation rows trained the initial model. The start checks that")
 
+    unknown = [f"unknown: {doubt}" for doubt in doubts]
     faults = _find_data_faults(details, config)
     return SiteReview(
         columns=found.columns,
         warnings=[*warnings, *faults],
-        missing=missing or ["nothing"],
-        fit=_describe_fit(missing, faults, found),
+        missing=[*missing, *unknown] or ["nothing"],
+        fit=_describe_fit(missing, unknown, faults, found),
         unusual=unusual,
     )
 
 
-def _describe_fit(missing: list[str], faults: list[str], found: Readiness) -> str:
+def _describe_fit(missing: list[str], unknown: list[str], faults: list[str], found: Readiness) -> str:
     if missing == [_NOT_INCLUDED]:
         return "is not used"
 
     facts = [text for table in found.usage for text in table.describe()]
-    if problems := [text for text in [*missing, *faults] if not text.startswith("unknown:")]:
+    if problems := [*missing, *faults]:
         verdict = f"needs attention: {'; '.join(problems)}"
         if not facts:
             return verdict
         return " ".join([f"{verdict.removesuffix('.')}.", *facts])
 
-    verdict = "; ".join(missing) or "can be used"
+    verdict = "; ".join(unknown) or "can be used"
     if found.has_column_warnings:
         verdict += "; see the warnings about its columns below"
     if not facts:
@@ -109,9 +121,11 @@ def _find_data_faults(details: StudyDetails, config: Config) -> list[str]:
     except OperatorError:
         return []
 
+    if details.view.name not in status.suspect_data_studies:
+        return []
+
     faults = zip(status.fault_areas, status.faults, strict=True)
-    texts = [text.removeprefix("data: ") for area, text in faults if area == "data"]
-    return [text for text in texts if mentions_study(text, details.view.name)]
+    return [text.removeprefix("data: ") for area, text in faults if area == "data"]
 
 
 def review_budget(details: StudyDetails, file: Path, config: Config) -> str:
@@ -138,23 +152,23 @@ def _has_run(details: StudyDetails, config: Config) -> bool:
     return view is not None and view.state == "ready"
 
 
-def _ask_node(details: StudyDetails, config: Config) -> list[str]:
+def _ask_node(details: StudyDetails, config: Config) -> _Gaps:
     """Return what is missing or unknown, although the site's files suit the study."""
     try:
         status = NodeApi(config.state).status(details.view.name)
     except OperatorError as error:
-        return [f"unknown: {error}"]
+        return _Gaps(doubts=[str(error)])
 
     view = status.readiness.get(details.view.name)
     if view is None or view.state == "unapproved":
         return _find_gaps_without_dry_run(details.study, config, status)
     if reload := _find_pending_reload(details.study, config, status):
-        return [reload]  # the trainer's findings are those of the earlier settings
+        return _Gaps(missing=[reload])  # the trainer's findings are those of the earlier settings
     if view.state == "ready":
-        return list(view.warnings)
+        return _Gaps(missing=view.warnings)
     if view.state == "failed":
-        return [view.reason]
-    return [f"unknown: {view.reason}"]
+        return _Gaps(missing=[view.reason])
+    return _Gaps(doubts=[view.reason])
 
 
 def _find_pending_reload(study: Study, config: Config, status: Status) -> str:
@@ -164,26 +178,27 @@ def _find_pending_reload(study: Study, config: Config, status: Status) -> str:
     return f"[data.{name}] as it is in node.toml: run p2pfl-node reload"
 
 
-def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> list[str]:
+def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> _Gaps:
     name = study.task.data
     kind = task_type(study.task)
     if kind.is_started_by_site:
-        return ["unknown: this site must start its own program"]
+        return _Gaps(doubts=["this site must start its own program"])
 
-    gaps = []
+    missing = []
     node = status.nodes.get(status.node)
     if node is not None and node.lacks:
-        gaps.append("a running trainer; see p2pfl-node status")
+        missing.append("a running trainer; see p2pfl-node status")
 
     if reload := _find_pending_reload(study, config, status):
-        gaps.append(reload)
+        missing.append(reload)
 
+    doubts = []
     data = config.data[name]
     uses_bundled_data = study.task.is_built_in and kind.source is None and data.source == "digits"
     if kind.runs_program and study.privacy.epsilon is not None:  # the trainer never tries such a program
-        gaps.append(f"unknown: whether the task runs on this data. To try it: p2pfl-node study prepare {study.name}")
+        doubts.append(f"whether the task runs on this data. To try it: p2pfl-node study prepare {study.name}")
     elif kind.source != "table" and not uses_bundled_data:
-        gaps.append("unknown: whether the task runs on this data. A dry run follows the approval")
+        doubts.append("whether the task runs on this data. A dry run follows the approval")
     elif find_budget(name, config.data) is not None:
-        gaps.append("unknown: its exact cost to the privacy budget. A dry run follows the approval")
-    return gaps
+        doubts.append("its exact cost to the privacy budget. A dry run follows the approval")
+    return _Gaps(missing=missing, doubts=doubts)

@@ -23,7 +23,6 @@ from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.config.config import load
-from appliance.node.status.data_warnings import mentions_study
 from appliance.node.status.formatting import (
     APPROVAL_GRACE_S,
     describe_absent_sites,
@@ -454,7 +453,7 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
 def _data_notices(status: Status, name: StudyName) -> Iterator[tuple[object, list[str]]]:
     """Yield the warning about this site's data, if this study has found something."""
     for problem in status.problems:
-        if problem.kind == SUSPECT_DATA.kind and mentions_study(problem.what, name):
+        if problem.kind == SUSPECT_DATA.kind and name in status.suspect_data_studies:
             yield problem.key, _describe_problem(problem)
 
 

@@ -56,12 +56,14 @@ class TrainerStatus:
         reason: an explanation and a remedy for this site's operator.
         unserved_study: the round's study, if the site's programs serve only other studies.
         job_wait: the wait for a queued batch job or for the loading of data, if there is one.
+        is_loading: whether ``job_wait`` is for the loading of data.
     """
 
     absence: Absence | None = None
     reason: str = ""
     unserved_study: StudyName | None = None
     job_wait: WaitReason | None = None
+    is_loading: bool = False
 
 
 class ActiveTraining:

@@ -29,7 +29,7 @@ from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.own_model import SIMULATION_VARIABLE
-from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
+from appliance.site.work_orders import Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.programs.bootstrap import start_up_marker
@@ -165,7 +165,7 @@ class ProgramSite:
             raise
         if result is None:
             raise OperatorError("the program was stopped")
-        if assignment.problem.startswith(EVALUATION_FAILURE):
+        if assignment.problem_kind == "evaluation":
             self.evaluation_failure = assignment.problem
             logger.warning("%s: %s", self._name, assignment.problem)
 

@@ -23,10 +23,9 @@ from appliance.node.api.step_history import StepHistory
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import MAX_NAMED_PROGRAMS, MAX_SITE_PROBLEMS, CodeFailure, SiteProblem, SitePrograms
 from appliance.protocol.model_metadata import INITIAL_MODEL
-from appliance.site.connection import Ending, FailureKind, WorkHeldError
+from appliance.site.connection import Ending, FailureKind, ProblemKind, WorkHeldError
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import (
-    LOADING,
     Assignment,
     IdlePolicy,
     ScriptReport,
@@ -149,7 +148,9 @@ class WorkQueue:
             return TrainerStatus(
                 absence="trainer", reason="no program serves this study", unserved_study=self.round_study
             )
-        return TrainerStatus(job_wait=self._loading or self._queued_job_wait_reason())
+        if self._loading is not None:
+            return TrainerStatus(job_wait=self._loading, is_loading=True)
+        return TrainerStatus(job_wait=self._queued_job_wait_reason())
 
     @property
     def device(self) -> str:
@@ -257,9 +258,9 @@ class WorkQueue:
             return None
         return current
 
-    def on_progress(self, number: int, fraction_done: float, problem: str) -> Ending:
+    def on_progress(self, number: int, fraction_done: float, problem: str, kind: ProblemKind = "other") -> Ending:
         """Record the trainer's progress. Return "pause" or "stop" if the work must end, and "" if it continues."""
-        if problem.startswith(LOADING):
+        if problem and kind == "loading":
             self._loading = self._loading or WaitReason(reason=problem, since=self._clock(), until=None)
             problem = ""
         else:
@@ -272,6 +273,7 @@ class WorkQueue:
             if assignment.is_with_trainer and not task_type(assignment.order.study.task).runs_program:
                 assignment.advances += 1
             assignment.problem = problem
+            assignment.problem_kind = kind if problem else "other"
             if fraction_done:
                 self._record_success(assignment)
             return ""

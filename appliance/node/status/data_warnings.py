@@ -1,7 +1,6 @@
 """The warnings about this site's data, with the study's names of columns and classes."""
 
-import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from appliance.aggregation.column_comparison import compare_columns, is_outlying
@@ -9,6 +8,7 @@ from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.serialization import Array
 from appliance.aggregation.share_comparison import ADVICE
 from appliance.common.fault_registry import Fault
+from appliance.common.ids import StudyName
 from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
@@ -21,13 +21,9 @@ LABEL_ADVICE = "check whether this site's labels are swapped or coded differentl
 
 
 class DataWarning(NamedTuple):
+    study: StudyName
     finding: str
     advice: str
-
-
-def mentions_study(text: str, name: str) -> bool:
-    """Return whether a warning has a finding of this study. The status has the findings of all studies as one text."""
-    return re.search(rf"\b[Tt]he study {re.escape(name)}[, ]", text) is not None
 
 
 class _Column(NamedTuple):
@@ -43,7 +39,18 @@ def data_fault(warnings: Sequence[DataWarning]) -> Fault:
     reasons = [f"{warning.finding}: {warning.advice}" for warning in warnings]
     findings = [_sentence(warning.finding) for warning in warnings]
     distinct_advice = dict.fromkeys(_sentence(warning.advice) for warning in warnings)
-    return Fault(SUSPECT_DATA, reason="; ".join(reasons), findings=" ".join(findings), advice=" ".join(distinct_advice))
+    return Fault(
+        SUSPECT_DATA,
+        reason="; ".join(reasons),
+        findings=" ".join(findings),
+        advice=" ".join(distinct_advice),
+        studies=sorted({warning.study for warning in warnings}),
+    )
+
+
+def find_suspect_studies(faults: Iterable[Fault]) -> list[StudyName]:
+    """Return the studies whose findings the fault about this site's data combines."""
+    return next((fault.facts["studies"] for fault in faults if fault.problem is SUSPECT_DATA), [])
 
 
 def _sentence(text: str) -> str:
@@ -62,7 +69,7 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
         advice = f"no site has reported {MIN_ROWS} values, so the model may be poor; add rows and start a new study"
         if study.privacy.epsilon is not None:
             advice = "the sites have too few values for the noise; use fewer columns, or a larger privacy.epsilon"
-        warnings.append(DataWarning(finding=finding, advice=advice))
+        warnings.append(DataWarning(study=study.name, finding=finding, advice=advice))
     if study.privacy.epsilon is not None:  # the noise can exceed any threshold
         return warnings
 
@@ -83,7 +90,11 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
             "check the unit, and whether a code such as 0 or 999 stands for a missing value; after a correction, start "
             "a new study"
         )
-        warnings.append(DataWarning(finding=f"in the study {study.name}, {_list_briefly(outlying)}", advice=advice))
+        warnings.append(
+            DataWarning(
+                study=study.name, finding=f"in the study {study.name}, {_list_briefly(outlying)}", advice=advice
+            )
+        )
     return warnings
 
 
@@ -92,9 +103,9 @@ def share_warning(study: Study, findings: Sequence[str]) -> DataWarning:
     if not study.kind.has_model:  # each finding of an analysis has its own advice
         first = escape_unprintable(findings[0]).removesuffix(".")
         advice = f"see the trainer's log for all findings ({len(findings)})"
-        return DataWarning(finding=f"in the study {study.name}, {first}", advice=advice)
+        return DataWarning(study=study.name, finding=f"in the study {study.name}, {first}", advice=advice)
 
-    return DataWarning(finding=f"in the study {study.name}, {_list_briefly(findings)}", advice=ADVICE)
+    return DataWarning(study=study.name, finding=f"in the study {study.name}, {_list_briefly(findings)}", advice=ADVICE)
 
 
 def describe_inverted_auroc(auroc: float) -> str:
@@ -102,7 +113,9 @@ def describe_inverted_auroc(auroc: float) -> str:
 
 
 def auroc_warning(study: Study, auroc: float) -> DataWarning:
-    return DataWarning(finding=f"in the study {study.name}, {describe_inverted_auroc(auroc)}", advice=LABEL_ADVICE)
+    return DataWarning(
+        study=study.name, finding=f"in the study {study.name}, {describe_inverted_auroc(auroc)}", advice=LABEL_ADVICE
+    )
 
 
 def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
@@ -115,6 +128,7 @@ def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
 
     noun = "class" if len(classes) == 1 else "the classes"
     return DataWarning(
+        study=study.name,
         finding=f"in the study {study.name}, the recall of {noun} {_list_briefly(labels)} is below "
         f"{100 * LOW_RECALL:.0f} % here and above {100 * HIGH_RECALL:.0f} % at the other sites",
         advice=LABEL_ADVICE,

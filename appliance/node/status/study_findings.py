@@ -44,7 +44,7 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
         else:
             problems.append(finding)
 
-    if _has_unchanged_weights(state):
+    if has_unchanged_weights(state):
         finding = report(table.WEIGHTS_UNCHANGED, study=study.name)
         if state.state == "finished":
             notes.append(f"{finding.what} {finding.todo}")
@@ -125,7 +125,7 @@ def _site_problems(state: StudyState) -> Iterator[ProblemView]:
         yield report(table.METRICS_OUTLIER, node=site, study=name, reason=reason)
 
 
-def _has_unchanged_weights(state: StudyState) -> bool:
+def has_unchanged_weights(state: StudyState) -> bool:
     """Return whether each training round has kept its base's weights. An open study gets a few rounds to warm up."""
     study = state.study
     if study.is_evaluation_only:

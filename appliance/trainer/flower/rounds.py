@@ -21,7 +21,7 @@ from appliance.site.client import Site, Work
 from appliance.site.connection import RoundOverError
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.payloads import encode_metrics, to_count
-from appliance.site.work_orders import EVALUATION_FAILURE, FollowedStudy
+from appliance.site.work_orders import FollowedStudy
 from appliance.trainer.flower import exchange_files as files
 from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
 from appliance.trainer.loading.scratch_directory import copy_working_files
@@ -164,10 +164,10 @@ class FlowerSite:
 
     def _report_failed_evaluation(self, work: Work, number: int, reason: str) -> None:
         """Tell this site's operator. The reason may quote data, so it stays at the site."""
-        problem = f"{EVALUATION_FAILURE} in round {number} of the study {work.study['name']}: {reason}"
+        problem = f"the evaluation has failed in round {number} of the study {work.study['name']}: {reason}"
         self._problem = " ".join(problem.split())[:_MAX_PROBLEM_LENGTH]
         print(self._problem, file=sys.stderr, flush=True)  # noqa: T201 - the program's log
-        work.progress(0.0, self._problem)
+        work.progress(0.0, self._problem, kind="evaluation")
 
     def _exit_with(self, failure: Failure) -> NoReturn:
         bootstrap.failure_path(self._scratch).write_text(json.dumps(failure))
@@ -233,7 +233,7 @@ class FlowerSite:
             while process.poll() is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_INTERVAL_S)
-                ending = work.progress(0.0, self._problem)
+                ending = work.progress(0.0, self._problem, kind="evaluation")
                 if ending:
                     process.kill()
                     raise WorkEndedError
@@ -243,7 +243,7 @@ class FlowerSite:
         """Delay the final evaluation until the ServerApp has seen all rounds: a finished study can't be paused."""
         progress = files.server_folder(Path(), start) / files.PROGRESS_FILE
         while True:
-            ending = work.progress(0.0, self._problem)
+            ending = work.progress(0.0, self._problem, kind="evaluation")
             if ending:
                 raise WorkEndedError
 

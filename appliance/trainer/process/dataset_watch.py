@@ -10,7 +10,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data
-from appliance.site.work_orders import EXPORT_WAIT
 from appliance.trainer.datasets.file_snapshot import FileSnapshot, take_snapshot
 from appliance.trainer.images.changes import are_images_intact
 from appliance.trainer.process.export_signs import FormerTables, find_open_file
@@ -115,7 +114,10 @@ class DatasetWatch:
                 report("")
                 return
 
-            text = f"{EXPORT_WAIT} {self._name}: {reason}; let the export finish, or export to a new file and rename it"
+            text = (
+                f"the trainer waits for a complete export of the data {self._name}: {reason}; "
+                "let the export finish, or export to a new file and rename it"
+            )
             waited_s = self._clock() - began_at
             if waited_s > EXPORT_TIMEOUT_S:
                 report("")

@@ -128,7 +128,7 @@ class ProgramRunner:
         work = Work(site, msgspec.to_builtins(order))
 
         def report_wait(problem: str) -> None:
-            if work.progress(0.0, problem):
+            if work.progress(0.0, problem, kind="export"):
                 raise RoundOverError
 
         watch = DatasetWatch(order.study.task.data, self.read_datasets, trainer_dir=self.directory)

@@ -190,7 +190,9 @@ def test_review_counts_the_missing_values_in_the_cohort_of_an_analysis(count_usa
 async def test_summary_has_the_finding_of_the_status_for_its_study(site, name, is_shown):
     site.propose(BUILT_IN)
     warning = share_warning(replace(BUILT_IN, name=name), ["landline"])
-    site.node.state = replace(site.node.state, faults=[f"data: {warning.finding}"], fault_areas=["data"])
+    site.node.state = replace(
+        site.node.state, faults=[f"data: {warning.finding}"], fault_areas=["data"], suspect_data_studies=[warning.study]
+    )
 
     summary, _, _ = (await site.study("show", "loans")).stdout.partition("What leaves")
     assert ("landline" in summary) is is_shown
@@ -199,7 +201,7 @@ async def test_summary_has_the_finding_of_the_status_for_its_study(site, name, i
 async def test_summary_names_a_column_that_its_study_cannot_standardize(site):
     site.propose(BUILT_IN)
     fault = "data: the study loans can't standardize creatinine"
-    site.node.state = replace(site.node.state, faults=[fault], fault_areas=["data"])
+    site.node.state = replace(site.node.state, faults=[fault], fault_areas=["data"], suspect_data_studies=["loans"])
 
     summary, _, _ = (await site.study("show", "loans")).stdout.partition("What leaves")
     assert "creatinine" in summary
@@ -208,7 +210,7 @@ async def test_summary_names_a_column_that_its_study_cannot_standardize(site):
 @pytest.mark.parametrize("problems", [[], ["ward has other codes"]])
 def test_problem_does_not_hide_absent_columns_or_unlabelled_rows(problems):
     usage = TableUsage(source="visits.csv", rows=200, selected=163, unlabelled=37, absent=["weight"])
-    fit = _describe_fit(problems, [], Readiness(problems=problems, columns=[], usage=[usage]))
+    fit = _describe_fit(problems, [], [], Readiness(problems=problems, columns=[], usage=[usage]))
     assert all(fact in fit for fact in (*problems, "weight", "37"))
 
 

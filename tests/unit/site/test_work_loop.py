@@ -219,6 +219,27 @@ def test_busy_program_without_progress_reports_stays_alive(node, loop, clock):
     until(lambda: node.trainer_status().absence is None, "a heartbeat arrives")
 
 
+@pytest.mark.parametrize(("problem", "kind"), [("late", "export"), ("late", "evaluation"), ("", "other")])
+def test_heartbeats_repeat_the_kind_of_a_problem(node, loop, clock, problem, kind):
+    assignment = node.assign(order(node))
+    next(loop).progress(0.0, problem, kind=kind if problem else "evaluation")
+    clock.now += 3600
+    until(lambda: node.trainer_status().absence is None, "a heartbeat arrives")
+    until(lambda: (assignment.problem, assignment.problem_kind) == (problem, kind), "the node has the problem")
+
+
+def test_only_the_kind_says_that_a_program_is_loading(node, site):
+    assignment = node.assign(order(node))
+    work = next(site.work())
+    work.progress(0.0, "wait", kind="loading")
+    assert node.trainer_status().is_loading
+    assert not assignment.problem
+
+    work.progress(0.0, "the trainer is loading the data")
+    assert not node.trainer_status().is_loading
+    assert assignment.problem_kind == "other"
+
+
 def test_silent_trainer_is_not_missing_while_a_study_waits_for_it(node, site, clock):
     training = node.assign(order(node))
     work = next(site.work())

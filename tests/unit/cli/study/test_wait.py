@@ -22,7 +22,13 @@ from appliance.cli.study import wait as study_wait
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.local.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
-from appliance.node.status.data_warnings import column_warnings, data_fault, label_warning, share_warning
+from appliance.node.status.data_warnings import (
+    column_warnings,
+    data_fault,
+    find_suspect_studies,
+    label_warning,
+    share_warning,
+)
 from appliance.node.status.problem_views import report
 from appliance.node.summary.performance import build_performance
 from appliance.protocol.model_metadata import Metrics
@@ -116,7 +122,9 @@ def test_follow_prints_only_the_data_warnings_of_its_study(capsys, views, finder
     for warning in (no_statistics, label_warning(study, [0]), share_warning(study, ["sex differs"])):
         fault = data_fault([warning])
         problem = report(fault.problem, node="node0", **fault.facts)
-        statuses = [_with(view, problems=[problem]) for view in views]
+        statuses = [
+            _with(view, problems=[problem], suspect_data_studies=find_suspect_studies([fault])) for view in views
+        ]
         study_wait.follow_study(ScriptedApi(*statuses), "loans")
         assert capsys.readouterr().err.count(problem.command) == times
 

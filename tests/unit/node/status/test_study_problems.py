@@ -8,7 +8,7 @@ from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
 from appliance.node.status.cluster_health import spare_sites
 from appliance.node.status.data_warnings import DataWarning, data_fault
-from appliance.node.status.study_findings import is_without_metrics, study_findings
+from appliance.node.status.study_findings import has_unchanged_weights, is_without_metrics, study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
 from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
 from appliance.protocol.settings import Aggregation, Rounds, TaskSettings
@@ -133,9 +133,7 @@ def test_shared_norms_show_that_only_statistics_have_changed(norm, is_reported):
 def test_finished_study_with_unchanged_weights_says_so_instead_of_lacking_an_evaluation():
     state = with_digests("aa")
     state.state = "finished"
-    _, notes = study_findings(state, 3)
-    view = replace(healthy().studies[0], name="digits", notes=notes)
-    assert view.has_unchanged_weights
+    view = replace(healthy().studies[0], name="digits", has_unchanged_weights=has_unchanged_weights(state))
     assert "no weight" in healthy(study="digits", studies=[view]).trend
 
 
@@ -206,8 +204,8 @@ def test_stalled_training_is_not_said_to_tolerate_failures() -> None:
 
 
 def test_data_fault_separates_findings_from_advice() -> None:
-    first = DataWarning("in the study a, x differs", "check the unit; then restart")
-    fault = data_fault([first, DataWarning("in the study b, y differs", "check the labels")])
+    first = DataWarning("a", "in the study a, x differs", "check the unit; then restart")
+    fault = data_fault([first, DataWarning("b", "in the study b, y differs", "check the labels")])
     [problem] = healthy(faults=[fault]).problems
     assert [text in problem.what for text in ("x differs", "y differs", "unit", "labels")] == [True, True, False, False]
     assert all(text in problem.todo for text in ("unit", "restart", "labels"))
