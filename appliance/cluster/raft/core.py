@@ -229,7 +229,7 @@ class Raft:
         """Handle a new connection to a peer. If it is the leader, it is still alive."""
         self._roles.on_peer_connected(peer, now)
         if peer in self._log.membership.learners and self._voters.latest.is_anchored:
-            # A learner's cluster file may not list the leader yet. One of release 0.5 does not ask for the changes.
+            # A learner's cluster file may not list the leader yet.
             for change in self._voters.history.changes[-MAX_ANCHORED_CHANGES:]:
                 self._send(peer, change)
 

@@ -28,7 +28,7 @@ class Caller:
 
     Attributes:
         pid: its process ID; 0 if it is in another PID namespace.
-        token: tells apart programs with the same ``pid``. Empty for clients of release 0.3, and for curl.
+        token: tells apart programs with the same ``pid``. Empty for a client that sends none, such as curl.
         is_trainer: whether it is the built-in trainer, or a bundled program that the trainer has started.
         is_auxiliary: whether it is the trainer's auxiliary process, or a program that this process has started.
     """

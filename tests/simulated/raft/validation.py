@@ -1,7 +1,7 @@
 """The production validator, adapted to simulations of consensus alone.
 
 Their data entries are arbitrary bytes, and there are no signed requests. The validator therefore sees only non-data
-entries, and a state in which every member has requested its own removal, and whatever is in ``Requests``.
+entries, and a state in which every removal, addition and promotion is requested, and whatever is in ``Requests``.
 tests/simulated/virtual runs it with real entries.
 """
 
@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from appliance.cluster.raft.membership import decode_membership
 from appliance.cluster.raft.validator_interface import Objection
+from appliance.federation.studies.authorized_requests import AuthorizedRequests
 from appliance.federation.studies.membership_requests import MembershipRequests
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.context import Observations
@@ -64,8 +65,10 @@ def validator(node, is_missing=lambda _: False, requests=None):
                 return Objection(entry.index, "the learner has not asked to become a voter", True)
             studies = Studies()
             studies.removals = {name: [name] for name in old.names}
+            additions = {name: new.address(name) for name in new.learners}
+            studies.authorized = AuthorizedRequests(additions=additions, promotions=list(old.learners))
             studies.member_requests = requests.committed_for(old, new)
-            local = Observations(node, lambda _: False, lambda _: False, live=new.names)
+            local = Observations(node, lambda _: False, lambda _: False)
             if objection := validate(replace(step, entries=[entry]), studies, local):
                 return objection
             step = replace(step, membership=new, is_bootstrap=step.is_bootstrap and entry.kind != "members")

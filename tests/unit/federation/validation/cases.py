@@ -397,7 +397,7 @@ CASES = {
     ),
     "addition as a voter": case(INVALID, signed("c", AddMember("e", "host")), WITH_LEARNER.with_promoted("e")),
     "requested promotion": case(VALID, signed("e", Promote()), WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER),
-    "unrequested promotion": case(INVALID, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER, live={"e"}),
+    "unrequested promotion": case(INVALID, WITH_LEARNER.with_promoted("e"), members=WITH_LEARNER),
     "removal requested by the member": case(VALID, signed("d", RemoveMember("d")), make_membership("abc")),
     "removal requested by two": case(VALID, *(signed(by, RemoveMember("d")) for by in "ab"), make_membership("abc")),
     "removal requested by one": case(INVALID, signed("a", RemoveMember("d")), make_membership("abc")),
