@@ -251,15 +251,15 @@ def _spool(stream: IO[bytes]) -> IO[bytes]:
     except OSError as error:
         place = directory or "a temporary file"
         raise OperatorError(
-            f"nothing was restored: the input can't be copied to {place}: {error.strerror}; "
-            "set TMPDIR to a directory with room for the backup"
+            f"nothing was restored: the input can't be copied to {place}: {error.strerror}",
+            remedy="set TMPDIR to a directory with room for the backup",
         ) from None
 
 
 def _open_file(path: Path) -> IO[bytes]:
     try:
         if not stat.S_ISREG(path.stat().st_mode):
-            raise OperatorError(f"{path} is not a regular file; to read from a pipe, use restore -")
+            raise OperatorError(f"{path} is not a regular file", remedy="to read from a pipe, use restore -")
         return path.open("rb")
     except OSError as error:
         raise OperatorError(f"{path} can't be read: {error.strerror}") from None
@@ -276,4 +276,4 @@ def _translate_zip_errors(origin: str) -> Iterator[None]:
 
 
 def _invalid(origin: str, reason: str) -> OperatorError:
-    return OperatorError(f"{origin} is not a usable backup: {reason}; use another copy")
+    return OperatorError(f"{origin} is not a usable backup: {reason}", remedy="use another copy")

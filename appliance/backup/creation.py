@@ -116,7 +116,7 @@ def _open_target(target: Path | IO[bytes], sources: Sequence[Path]) -> Iterator[
         raise OperatorError(f"{target} can't be written: name a file in an existing directory")
     for source in sources:
         if target.parent.resolve().is_relative_to(source.resolve()):
-            raise OperatorError(f"{target} is inside the state that it would hold; choose another directory")
+            raise OperatorError(f"{target} is inside the state that it would hold", remedy="choose another directory")
 
     with tempfile.TemporaryDirectory(prefix=".backup.", dir=target.parent) as scratch:
         temporary = Path(scratch, "archive")
@@ -143,7 +143,9 @@ class _Collector:
         try:
             (state / "consensus" / "log").stat()
         except FileNotFoundError:
-            raise OperatorError(f"{state} has no consensus log, so the node has never run; start it first") from None
+            raise OperatorError(
+                f"{state} has no consensus log, so the node has never run", remedy="start it first"
+            ) from None
 
         with _open_directory(state.resolve()) as fd:
             with _open_directory(Path("consensus"), fd, state) as consensus:
@@ -336,7 +338,9 @@ def _open_together(directory: int, path: Path, names: Sequence[str]) -> Iterator
             if is_unchanged:
                 yield {name: (fd, status) for name, (fd, status) in files.items() if stat.S_ISREG(status.st_mode)}
                 return
-    raise OperatorError(f"no backup was written: the files in {path} keep changing; retry, or stop the node first")
+    raise OperatorError(
+        f"no backup was written: the files in {path} keep changing", remedy="retry, or stop the node first"
+    )
 
 
 def _inode(directory: int, name: str) -> int | None:

@@ -32,7 +32,7 @@ def require_plain_files(directory: Path) -> None:
         is_special = path.exists() and not path.is_file() and not path.is_dir()
         if path.is_symlink() or is_special:
             raise OperatorError(
-                f"nothing was restored: {path} is a symbolic link or a special file; move it away, and repeat"
+                f"nothing was restored: {path} is a symbolic link or a special file", remedy="move it away, and repeat"
             )
 
 

@@ -25,7 +25,9 @@ def restore_ledgers(archive: Path, trainer: Path, now: float) -> tuple[bool, boo
     """
     files = _read_archive(archive)
     if not trainer.is_dir():
-        raise OperatorError(f"{trainer} does not exist; install the packages, or name it with --trainer-folder")
+        raise OperatorError(
+            f"{trainer} does not exist", remedy="install the packages, or name it with --trainer-folder"
+        )
 
     ledgers = trainer / "privacy"
     with (
@@ -66,7 +68,7 @@ def _read_archive(archive: Path) -> dict[str, bytes]:
                     continue
                 file = tar.extractfile(member) if member.isfile() else None
                 if file is None:
-                    raise OperatorError(f"{archive}: {member.name} is not a regular file; use another backup")
+                    raise OperatorError(f"{archive}: {member.name} is not a regular file", remedy="use another backup")
                 files[path.name] = file.read()
     except (OSError, EOFError, tarfile.TarError, zlib.error) as error:
         raise OperatorError(f"{archive} can't be read as an archive of privacy ledgers ({error})") from None

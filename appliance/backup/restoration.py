@@ -91,12 +91,16 @@ class Restoration:
         if state is not None and state.resolve() != directory.resolve():
             raise OperatorError(f"--state is {state}, but node.toml names {directory}")
         if self._file.parent.is_relative_to(directory.resolve()):
-            raise OperatorError(f"{self._file} is inside the state directory {directory}; choose another --config")
+            raise OperatorError(
+                f"{self._file} is inside the state directory {directory}", remedy="choose another --config"
+            )
 
         has_service = "trainer" in self._manifest.items or service_trainer.exists()
         if trainer is None:
             if self._manifest.trainer == "custom":
-                raise OperatorError("the backup was made with --trainer-folder; name the trainer's directory here too")
+                raise OperatorError(
+                    "the backup was made with --trainer-folder", remedy="name the trainer's directory here too"
+                )
             if self._manifest.trainer == "service" and has_service:
                 trainer = service_trainer
             else:
@@ -110,7 +114,7 @@ class Restoration:
             if area in ("state", "trainer") and relative:
                 top_level, _, _ = relative.partition("/")
                 if not is_backed_up(area, top_level):
-                    raise OperatorError(f"the backup holds {name}, which no backup does; use another copy")
+                    raise OperatorError(f"the backup holds {name}, which no backup does", remedy="use another copy")
 
     def _load_existing(self) -> Config | None:
         """Return the machine's configuration; None if it is missing, invalid, or of another node that has never run.
@@ -128,7 +132,8 @@ class Restoration:
         if os.path.exists(config.state / "consensus" / "log"):
             raise OperatorError(
                 f"the backup is of {manifest.node} in the cluster {manifest.cluster}, but {self._file} belongs to "
-                f"{config.node} in {config.cluster.name}; use that node's backup, or another --config"
+                f"{config.node} in {config.cluster.name}",
+                remedy="use that node's backup, or another --config",
             )
         return None
 
@@ -145,7 +150,7 @@ class Restoration:
         text = self._archive.read(CONFIG_NAME).decode(errors="replace")
         name = parse_toml(text, Path(CONFIG_NAME)).get("state", str(INSTALLED_STATE_DIR))
         if not isinstance(name, str) or not name.isprintable():
-            raise OperatorError("the backup's node.toml names no valid state directory; use another copy")
+            raise OperatorError("the backup's node.toml names no valid state directory", remedy="use another copy")
 
         state = Path(os.path.normpath(self._file.parent / name))
         if confirmed or state == INSTALLED_STATE_DIR:
@@ -380,8 +385,8 @@ def _find_owner(item: Item) -> tuple[int, int]:
         return uid, gid
     except KeyError:
         raise OperatorError(
-            f"the backup has files of {item.user}:{item.group}, but this machine lacks that user or group; install "
-            "the packages first, or run this as the user of the node"
+            f"the backup has files of {item.user}:{item.group}, but this machine lacks that user or group",
+            remedy="install the packages first, or run this as the user of the node",
         ) from None
 
 

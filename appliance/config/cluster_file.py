@@ -64,10 +64,10 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         latest = memberships[-1]
         if not latest.is_anchored:
             raise OperatorError(
-                "this cluster has a shared CA, and so no cluster file; see docs/operations/consortium.md"
+                "this cluster has a shared CA, and so no cluster file", remedy="see docs/operations/consortium.md"
             )
         if any(record.accepts_shared_ca for record in latest.anchored_records.values()):
-            raise OperatorError("the migration from the shared CA is not complete; see p2pfl-node status")
+            raise OperatorError("the migration from the shared CA is not complete", remedy="see p2pfl-node status")
 
         start = next(position for position, membership in enumerate(memberships) if membership.is_anchored)
         changes = tuple(msgspec.msgpack.encode(change) for change in history.changes[start:])
@@ -159,7 +159,9 @@ def read_cluster_file(path: Path) -> ClusterFile:
         check_size(file.history.first)
         _check_records(path, file.latest.anchored_records)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, RemoteError):
-        raise ConfigurationError(f"{path}: its membership changes are damaged; ask for the file again") from None
+        raise ConfigurationError(
+            f"{path}: its membership changes are damaged", remedy="ask for the file again"
+        ) from None
     return file
 
 

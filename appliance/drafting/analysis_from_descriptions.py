@@ -35,8 +35,8 @@ class DescribedStatisticsJob(DraftJob, frozen=True):
     def run(self, caller: Caller) -> Draft:
         if sites := self.sites.with_budget:
             raise OperatorError(
-                f"{self.sites.dataset} has a privacy budget at {format_names(sites)}, which allows no analysis; "
-                "choose other sites with --site"
+                f"{self.sites.dataset} has a privacy budget at {format_names(sites)}, which allows no analysis",
+                remedy="choose other sites with --site",
             )
 
         ask = caller.ask if self.asks else None

@@ -53,12 +53,12 @@ class Cohort:
             if key is None:
                 lists.setdefault(name, []).extend(parse_integers([match["value"]]))
             elif key in ranges.setdefault(name, {}):
-                raise OperatorError(f"--where: {name} has {match['operator']} twice; remove one")
+                raise OperatorError(f"--where: {name} has {match['operator']} twice", remedy="remove one")
             else:
                 ranges[name][key] = _parse_bound(match["value"])
 
         if both := ranges.keys() & lists.keys():
-            raise OperatorError(f"--where: {min(both)} has both a range and values; remove one")
+            raise OperatorError(f"--where: {min(both)} has both a range and values", remedy="remove one")
         where: dict[str, Value] = {**ranges, **lists}
         try:
             parse_conditions(where)
@@ -95,12 +95,16 @@ class Cohort:
                 selected = [value for value in classes if _may_be_within(value, low, high)]
                 is_constant = len(selected) <= 1
         if is_constant:
-            raise OperatorError(f"--where leaves at most one value of the label {label}; remove that condition")
+            raise OperatorError(
+                f"--where leaves at most one value of the label {label}", remedy="remove that condition"
+            )
 
     def require_suitable(self, name: str, kind: Kind, *, is_id: bool = False) -> None:
         """Reject a condition that a column of this kind can't meet, or that selects individuals."""
         if is_id or (kind == Kind.IDENTIFIER and has_identifier_name(name)):
-            raise OperatorError(f"--where: {name} is an identifier, so it would select individuals; use another column")
+            raise OperatorError(
+                f"--where: {name} is an identifier, so it would select individuals", remedy="use another column"
+            )
         if kind not in {Kind.NUMBER, Kind.DATE}:
             return
 

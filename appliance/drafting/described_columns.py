@@ -157,7 +157,9 @@ class PooledColumns:
 
     def find(self, name: str) -> PooledColumn:
         if name not in self:
-            raise OperatorError(f"no site describes a column {name} of {self.sites.dataset}; see p2pfl-node data list")
+            raise OperatorError(
+                f"no site describes a column {name} of {self.sites.dataset}", remedy="see p2pfl-node data list"
+            )
         return self._by_key[normalize_value(name)]
 
     def require(self, name: str) -> PooledColumn:
@@ -176,7 +178,8 @@ class PooledColumns:
             column = self.require(name)
             if cohort.has_range(name) and not column.may_hold_numbers:
                 raise OperatorError(
-                    f"--where: a range needs numbers or dates ({name}: {column.describe_types()}); name its values"
+                    f"--where: a range needs numbers or dates ({name}: {column.describe_types()})",
+                    remedy="name its values",
                 )
             cohort.require_suitable(name, column.common_kind())
 

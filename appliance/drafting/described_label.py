@@ -21,7 +21,9 @@ def described_label(column: PooledColumn, classes: Sequence[str], *, is_regressi
 
     if is_regression:
         if not column.may_hold_numbers:
-            raise OperatorError(f"regression needs numbers ({name}: {column.describe_types()}); choose another --label")
+            raise OperatorError(
+                f"regression needs numbers ({name}: {column.describe_types()})", remedy="choose another --label"
+            )
         return Label(name=name, classes=[], reason=f"regression{reason}", warnings=column.untyped_warnings())
 
     chosen = [*classes] or _infer_classes(column)

@@ -22,7 +22,9 @@ def described_split(columns: PooledColumns, choices: SplitChoices, label: str) -
 
     keys = split_keys(group, time, _shared_columns(columns))
     if "columns" not in keys and (group is None or group.is_optional):
-        raise OperatorError("too few columns are described to tell rows apart; name an identifier with --group")
+        raise OperatorError(
+            "too few columns are described to tell rows apart", remedy="name an identifier with --group"
+        )
     # Without this key each site decides from its rows, which differential privacy does not allow.
     if "columns" in keys and columns.sites.with_budget and not time:
         keys["copies"] = "together"

@@ -55,9 +55,11 @@ def choose_features(
 
     wanted = features | categories | numbers
     if conflicts := categories & numbers:
-        raise OperatorError(f"{min(conflicts)} has both --category and --number; remove one")
+        raise OperatorError(f"{min(conflicts)} has both --category and --number", remedy="remove one")
     if conflicts := wanted & excluded:
-        raise OperatorError(f"{min(conflicts)} has --exclude, but is also named as a feature; remove one option")
+        raise OperatorError(
+            f"{min(conflicts)} has --exclude, but is also named as a feature", remedy="remove one option"
+        )
     if features:
         excluded = {column.name for column in columns} - wanted
 
@@ -88,9 +90,9 @@ def find_column(source: FeatureSource, columns: Sequence[Column], given: str, *,
         column = by_name.get(normalize_value(name))
 
     if column is None:
-        raise OperatorError(f"{option}: {given} is no unique name; rename the column")
+        raise OperatorError(f"{option}: {given} is no unique name", remedy="rename the column")
     if column.name == label:
-        raise OperatorError(f"{option}: {label} is the label; name another column")
+        raise OperatorError(f"{option}: {label} is the label", remedy="name another column")
     return column
 
 

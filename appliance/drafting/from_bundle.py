@@ -168,13 +168,13 @@ def write_copy(
     folder = out.with_suffix(SUFFIX)
     with state_errors("write", folder):
         if source is not None and source.resolve().is_relative_to(folder.resolve()):
-            raise OperatorError(f"{folder} is for the study's copy of the code; rename the source directory")
+            raise OperatorError(f"{folder} is for the study's copy of the code", remedy="rename the source directory")
 
         if folder.exists() and any(folder.iterdir()):
             if not replaces:
-                raise OperatorError(f"{folder} exists; remove it, or replace it with --force")
+                raise OperatorError(f"{folder} exists", remedy="remove it, or replace it with --force")
             if not _is_unchanged_copy(folder):
-                raise OperatorError(f"{folder} exists; remove it")
+                raise OperatorError(f"{folder} exists", remedy="remove it")
             shutil.rmtree(folder)
 
         write_bundle(bundle, folder)

@@ -45,8 +45,9 @@ class DescribedTableJob(DraftJob, frozen=True):
         choices = self.choices
         if choices.where and self.sites.with_budget:
             raise OperatorError(
-                f"{self.sites.dataset} has a privacy budget at {format_names(self.sites.with_budget)}, which allows no "
-                "cohort; remove --where, or choose other sites with --site"
+                f"{self.sites.dataset} has a privacy budget at {format_names(self.sites.with_budget)}, which allows "
+                "no cohort",
+                remedy="remove --where, or choose other sites with --site",
             )
 
         pooled = PooledColumns(self.sites)
@@ -62,8 +63,8 @@ class DescribedTableJob(DraftJob, frozen=True):
         columns = fit_columns(columns, label, split, choices)
         if not select_kinds(columns, *FEATURE_KINDS):
             raise OperatorError(
-                f"the descriptions of {self.sites.dataset} show no usable column besides {label.name}; name the "
-                "features with --number and --category"
+                f"the descriptions of {self.sites.dataset} show no usable column besides {label.name}",
+                remedy="name the features with --number and --category",
             )
 
         expect, unit_warnings = pooled.expectations(_numeric_names(columns, label, cohort))
@@ -134,7 +135,8 @@ class _DescribedFeatures:
 
     def as_feature(self, column: Column) -> Column:
         raise OperatorError(
-            f"--feature: {column.name} is left out ({column.kind}); to use it, name it with --number or --category"
+            f"--feature: {column.name} is left out ({column.kind})",
+            remedy="to use it, name it with --number or --category",
         )
 
     def as_category(self, column: Column) -> Column:
@@ -144,7 +146,9 @@ class _DescribedFeatures:
         pooled = self.columns.find(column.name)
         for site, version in pooled.detailed.items():
             if version.type == "text" or not all(map(_is_number, version.values)):
-                raise OperatorError(f"--number: {column.name} has text at {site}; use --category, or have it mapped")
+                raise OperatorError(
+                    f"--number: {column.name} has text at {site}", remedy="use --category, or have it mapped"
+                )
         return pooled.as_kind(Kind.NUMBER)
 
 

@@ -80,7 +80,7 @@ def infer_label(
         warnings += _unlisted_class_warnings(name, classes, others)
         return Label(name=name, classes=[*classes], reason="classification", warnings=warnings)
     if summary.missing == table.num_rows:
-        raise OperatorError(f"no row has a value of {name}; choose another --label")
+        raise OperatorError(f"no row has a value of {name}", remedy="choose another --label")
 
     is_numeric = summary.minimum is not None
     if not is_numeric:
@@ -149,13 +149,14 @@ def _require_numbers(table: Table, name: str) -> None:
 def _validate_class_count(name: str, counts: Counter[str]) -> None:
     num_classes = len(counts)
     if num_classes < _BINARY:
-        raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
+        raise OperatorError(f"{name} has only one value at this site", remedy="name all classes: --class A --class B")
 
     rows = counts.total()
     is_mostly_unique = 2 * num_classes > rows and num_classes > MAX_NUMERIC_CLASSES
     if num_classes > MAX_TABLE_CLASSES or is_mostly_unique:
         raise OperatorError(
-            f"{name} has {num_classes} distinct values in {rows} rows, too many for classes; choose another --label"
+            f"{name} has {num_classes} distinct values in {rows} rows, too many for classes",
+            remedy="choose another --label",
         )
 
 
@@ -268,7 +269,7 @@ def require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> N
     unlisted = [value for value in labels if listed.find(normalize(value)) is None]
     if unlisted:
         shown = ", ".join(unlisted)[:_MAX_SHOWN_CHARS]
-        raise OperatorError(f"{name} also has the values {shown}; give --class once for each class")
+        raise OperatorError(f"{name} also has the values {shown}", remedy="give --class once for each class")
 
 
 def _absence_warnings(name: str, values: Collection[str]) -> list[str]:

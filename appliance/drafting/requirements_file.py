@@ -107,7 +107,7 @@ def _read_with_includes(
             raise OperatorError(f"{place}: a URL is not fetched; download that file, and name its path")
         included = file.parent / name
         if included.resolve() in parents:
-            raise OperatorError(f"{place}: {included} includes itself; remove this line")
+            raise OperatorError(f"{place}: {included} includes itself", remedy="remove this line")
         yield from _read_with_includes(included, named, parents, is_constraint=option in ("-c", "--constraint"))
 
 

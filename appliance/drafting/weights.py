@@ -32,14 +32,16 @@ def find_weights(paths: Sequence[Path], code_dir: Path | None, bundled: Collecti
     for path in paths:
         for name, file in _list_files(path, code_dir).items():
             if name in found and not found[name].samefile(file):
-                raise OperatorError(f"--weights: {found[name]} and {file} would both be named {name}; rename one")
+                raise OperatorError(
+                    f"--weights: {found[name]} and {file} would both be named {name}", remedy="rename one"
+                )
             found[name] = file
 
     for name in found.keys() & set(bundled):
         if code_dir is not None and found[name].resolve() == (code_dir / name).resolve():
             del found[name]
     if not found:
-        raise OperatorError("--weights names only files that the bundle has; remove it")
+        raise OperatorError("--weights names only files that the bundle has", remedy="remove it")
 
     try:
         validate_paths([*bundled, *found])
@@ -51,14 +53,18 @@ def find_weights(paths: Sequence[Path], code_dir: Path | None, bundled: Collecti
 def _list_files(path: Path, code_dir: Path | None) -> dict[str, Path]:
     """Return the files of one value of ``--weights``, by name."""
     if path.name.startswith(_CACHED_MODEL_PREFIX) and (path / "snapshots").is_dir():
-        raise OperatorError(f"--weights: {path} has all revisions of a model; name one directory in its snapshots")
+        raise OperatorError(
+            f"--weights: {path} has all revisions of a model", remedy="name one directory in its snapshots"
+        )
 
     files = {}
     try:
         for name, file in _walk(path, _choose_name(path, code_dir)):
             files[name] = file
             if len(files) > MAX_FILES:
-                raise OperatorError(f"--weights: {path} has more than {MAX_FILES} files; name the model's directory")
+                raise OperatorError(
+                    f"--weights: {path} has more than {MAX_FILES} files", remedy="name the model's directory"
+                )
     except OSError as error:
         raise OperatorError(f"--weights: {error.filename} can't be read ({error.strerror})") from None
     if not files:
@@ -74,7 +80,9 @@ def _choose_name(path: Path, code_dir: Path | None) -> str:
     for root in (code_dir or Path(), Path()):
         for spelling, directory in zip(spellings, (Path(os.path.abspath(root)), root.resolve()), strict=True):
             if directory.is_relative_to(spelling):
-                raise OperatorError(f"--weights: {path} contains the code or the study; name the model's own files")
+                raise OperatorError(
+                    f"--weights: {path} contains the code or the study", remedy="name the model's own files"
+                )
             if spelling.is_relative_to(directory):
                 return spelling.relative_to(directory).as_posix()
 
@@ -92,7 +100,7 @@ def _walk(path: Path, name: str) -> Iterator[tuple[str, Path]]:
         return
 
     if path.is_symlink() and path.parent.resolve().is_relative_to(path.resolve()):
-        raise OperatorError(f"--weights: {path} is a link to a directory that contains it; remove the link")
+        raise OperatorError(f"--weights: {path} is a link to a directory that contains it", remedy="remove the link")
     for child in sorted(path.iterdir()):
         if not child.name.startswith(".") and child.name != "__pycache__":
             yield from _walk(child, f"{name}/{child.name}")

@@ -40,7 +40,9 @@ def require_replaceable(directory: Path, weights: Mapping[str, PinnedFile]) -> N
     for file in weights.values():
         locations = (file.path.parent.resolve(), file.path.resolve())
         if any(location.is_relative_to(directory.resolve()) for location in locations):
-            raise OperatorError(f"{directory} is for the study's copy of the weights; move the originals out of it")
+            raise OperatorError(
+                f"{directory} is for the study's copy of the weights", remedy="move the originals out of it"
+            )
 
     with contextlib.suppress(OSError, UnicodeDecodeError):
         listing = (directory / LISTING_FILE).read_text(encoding="utf-8")
@@ -48,7 +50,7 @@ def require_replaceable(directory: Path, weights: Mapping[str, PinnedFile]) -> N
         present = {path for path in directory.rglob("*") if not path.is_dir()}
         if present - listed == {directory / LISTING_FILE}:
             return
-    raise OperatorError(f"{directory} exists; remove it")
+    raise OperatorError(f"{directory} exists", remedy="remove it")
 
 
 def install_weights(weights: Mapping[str, PinnedFile], code_dir: Path) -> None:

@@ -19,7 +19,9 @@ def index_variables(index_url: str) -> dict[str, str]:
     This process reads the settings, because pip's user may not. Raises OperatorError.
     """
     if "@" in urlsplit(index_url).netloc:
-        raise OperatorError("--index-url: all users can see a command's arguments; put a password into pip.conf")
+        raise OperatorError(
+            "--index-url: all users can see a command's arguments", remedy="put a password into pip.conf"
+        )
 
     keys: tuple[str, ...] = _CONNECTION_KEYS
     if not index_url:

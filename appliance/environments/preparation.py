@@ -48,11 +48,11 @@ def require_may_prepare(site: LocalSite, config: Config) -> None:
         return
     if prepared_directory(config) != INSTALLED_PREPARED_DIR:
         raise OperatorError(
-            "an installed node with another state directory can't have prepared files; give the dataset its own "
-            "interpreter instead (docs/reference/running-code.md)"
+            "an installed node with another state directory can't have prepared files",
+            remedy="give the dataset its own interpreter instead (docs/reference/running-code.md)",
         )
     if os.geteuid() != 0:
-        raise OperatorError(f"only root may change {INSTALLED_PREPARED_DIR}; run this command with sudo")
+        raise OperatorError(f"only root may change {INSTALLED_PREPARED_DIR}", remedy="run this command with sudo")
 
 
 def prepare_study(config: Config, study: Study, source: PackageSource, weights: Sequence[Path]) -> Preparation:
@@ -131,7 +131,9 @@ def _require_unchangeable_by_services(python: str) -> None:
         with contextlib.suppress(KeyError):  # an owner without a name
             owner = pwd.getpwuid(path.stat().st_uid).pw_name
             if owner in (NODE_USER, TRAINER_USER):
-                raise OperatorError(f"{owner} can change {python}, because it owns {path}; use one that root owns")
+                raise OperatorError(
+                    f"{owner} can change {python}, because it owns {path}", remedy="use one that root owns"
+                )
 
 
 @contextlib.contextmanager
@@ -145,7 +147,9 @@ def _locked_staging(prepared: Path) -> Iterator[Path]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise OperatorError("another study prepare or study prune is running; repeat this afterwards") from None
+            raise OperatorError(
+                "another study prepare or study prune is running", remedy="repeat this afterwards"
+            ) from None
 
         parent = prepared / "staging"
         shutil.rmtree(parent, ignore_errors=True)  # of a run that was killed

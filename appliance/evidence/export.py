@@ -127,7 +127,9 @@ def _analysis_fields(request: ExportRequest) -> Json:
 
     content = request.read_version(head.digest)
     if isinstance(content, Absent):
-        raise OperatorError(f"this node has not received version {head.version} of {name}; retry, or use another node")
+        raise OperatorError(
+            f"this node has not received version {head.version} of {name}", remedy="retry, or use another node"
+        )
 
     fields = {}
     result = Transcript.decode(content).result

@@ -297,7 +297,9 @@ class EvidenceStore:
             yield frame
 
         if end < size:
-            raise StateError(f"{self._path} is damaged at byte {end}; restore it from a backup, or ask another member")
+            raise StateError(
+                f"{self._path} is damaged at byte {end}", remedy="restore it from a backup, or ask another member"
+            )
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[BinaryIO]:

@@ -161,12 +161,14 @@ class Backend:
         self._reject_proposal(study)
         state = self._core.studies.by_name.get(study)
         if state is None:
-            raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
+            raise OperatorError(f"there is no study {study[:100]}", remedy="see p2pfl-node study list")
         return state
 
     def _reject_proposal(self, study: StudyName) -> None:
         if study in self._proposals.listed():
-            raise OperatorError(f"{study} is a proposal, and has not started; see p2pfl-node study show {study}")
+            raise OperatorError(
+                f"{study} is a proposal, and has not started", remedy=f"see p2pfl-node study show {study}"
+            )
 
     def _archived(self) -> Mapping[str, ArchiveItem]:
         return self._services.archive.by_name(self._core.studies)
@@ -203,7 +205,7 @@ class Backend:
         """Remove an archived study from this site. Raises OperatorError."""
         item = self._find_archived(study)
         if item is None:
-            raise OperatorError(f"there is no archived study {study[:100]}; see p2pfl-node study list")
+            raise OperatorError(f"there is no archived study {study[:100]}", remedy="see p2pfl-node study list")
 
         self._services.archive.remove(item.key)
         await asyncio.to_thread(self._services.archive.delete_files, item.key)
@@ -292,7 +294,7 @@ class Backend:
         """Keep a study at this node until this site approves it. Raises OperatorError."""
         self._require_membership()
         if self._find_archived(study.name) is not None:
-            raise OperatorError(f"this site has archived a study {study.name}; give the proposal another name")
+            raise OperatorError(f"this site has archived a study {study.name}", remedy="give the proposal another name")
         await self._proposals.propose(study, initial, bundle, user)
 
     def remove_proposal(self, name: str) -> None:
@@ -327,7 +329,7 @@ class Backend:
 
     def _require_membership(self) -> None:
         if not self._core.is_member:
-            raise OperatorError(f"{self._core.node} is not a member of the cluster; use another node")
+            raise OperatorError(f"{self._core.node} is not a member of the cluster", remedy="use another node")
 
     def history(self) -> list[EventView]:
         """Return the recent events, oldest first."""
@@ -371,8 +373,9 @@ class Backend:
         if isinstance(content, Absent):
             study_name = study or lineage.models[-1].study
             raise OperatorError(
-                f"model {which} is not stored on this node; use another node, or a version that is on disk here: "
-                f"p2pfl-node model list --study {study_name}"
+                f"model {which} is not stored on this node",
+                remedy="use another node, or a version that is on disk here: p2pfl-node model list --study "
+                f"{study_name}",
             )
         return digest, content
 
@@ -397,7 +400,8 @@ class Backend:
             content = models.get(head.digest)
             if isinstance(content, Absent):
                 raise OperatorError(
-                    f"this node has not received the result of {study} yet; try again shortly, or use another node"
+                    f"this node has not received the result of {study} yet",
+                    remedy="try again shortly, or use another node",
                 )
 
             transcript = Transcript.decode(content)

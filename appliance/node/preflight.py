@@ -103,7 +103,8 @@ def _check_state_directory(state: Path) -> None:
                 path = Path(directory, name)
                 if not os.access(path, os.R_OK | os.W_OK):
                     raise StateError(
-                        f"{path} can't be read and written{_by_current_user()}; make that user own all of {state}"
+                        f"{path} can't be read and written{_by_current_user()}",
+                        remedy=f"make that user own all of {state}",
                     )
 
 

@@ -41,7 +41,8 @@ class Bundle:
             size_mib = self.size / 2**20
             raise OperatorError(
                 f"a bundle has at most {MAX_FILES} files and 1 MiB, and this one has {len(self.files)} and "
-                f"{size_mib:.2f} MiB; pin large files in task.files"
+                f"{size_mib:.2f} MiB",
+                remedy="pin large files in task.files",
             )
 
         validate_paths(self.files)

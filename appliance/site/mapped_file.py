@@ -52,8 +52,8 @@ def store(chunks: Iterable[bytes | memoryview], size: int) -> Content:
 
     def error(cause: object) -> OperatorError:
         return OperatorError(
-            f"can't keep a model of {format_size(size)} in {directory}: {cause}; free some space, or set TMPDIR to a "
-            "directory on a larger disk"
+            f"can't keep a model of {format_size(size)} in {directory}: {cause}",
+            remedy="free some space, or set TMPDIR to a directory on a larger disk",
         )
 
     try:

@@ -113,7 +113,9 @@ def begin(work: Work, rows: int, *, is_inquiry: bool = False) -> Grant:
     """
     order = msgspec.convert(work.order, WorkOrder)
     if order.recorded_studies is UNSET:
-        raise OperatorError("the work lacks the cluster's record of this site's private studies; upgrade the node")
+        raise OperatorError(
+            "the work lacks the cluster's record of this site's private studies", remedy="upgrade the node"
+        )
 
     request = {
         "id": secrets.token_hex(8),
@@ -160,8 +162,10 @@ def _ask(request: BeginRequest) -> Grant | Refusal:
                 if reply.id == request.id:
                     return reply.outcome
     except (OSError, msgspec.MsgspecError) as error:
-        raise OperatorError(f"the site's privacy ledger does not respond ({error}); see the trainer's log") from None
-    raise OperatorError("the site's privacy ledger does not respond; see the trainer's log")
+        raise OperatorError(
+            f"the site's privacy ledger does not respond ({error})", remedy="see the trainer's log"
+        ) from None
+    raise OperatorError("the site's privacy ledger does not respond", remedy="see the trainer's log")
 
 
 def _connect() -> socket.socket:

@@ -38,7 +38,7 @@ def find_arrays(returned: Mapping[str, Any], samples: int) -> dict[str, Array]:
             )
         if samples > MAX_EVALUATED_SAMPLES:
             raise OperatorError(
-                f"{name} has {samples:,} rows, and the limit is {MAX_EVALUATED_SAMPLES:,}; use a subset"
+                f"{name} has {samples:,} rows, and the limit is {MAX_EVALUATED_SAMPLES:,}", remedy="use a subset"
             )
         arrays[name] = array
     return arrays

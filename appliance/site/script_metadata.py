@@ -97,6 +97,6 @@ def _to_plain(name: str, value: Any) -> object:
     if isinstance(value, set | frozenset):
         return {"set": sorted(json.dumps(_to_plain(name, item)) for item in value)}
     raise OperatorError(
-        f"{name} has a {type(value).__name__}, which sites can't compare; give numbers, texts, arrays, lists, sets or "
-        "dictionaries"
+        f"{name} has a {type(value).__name__}, which sites can't compare",
+        remedy="give numbers, texts, arrays, lists, sets or dictionaries",
     )

@@ -29,8 +29,8 @@ def without_tied(weights: Mapping[str, Any], tied: Mapping[str, str]) -> dict[st
     for name, first_name in tied.items():
         if name in weights and first_name in weights and not _are_equal(name, weights[name], weights[first_name]):
             raise OperatorError(
-                f"the tensors {first_name} and {name} differ, but share their memory in the study's initial model; "
-                "if they are separate tensors, start a study whose initial model has copies of them"
+                f"the tensors {first_name} and {name} differ, but share their memory in the study's initial model",
+                remedy="if they are separate tensors, start a study whose initial model has copies of them",
             )
     return {name: value for name, value in weights.items() if name not in tied}
 

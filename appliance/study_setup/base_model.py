@@ -63,11 +63,13 @@ def resolve_reference(initial: str, studies: Iterable[KnownStudy]) -> tuple[Dige
     matches = (candidate for candidate in studies if candidate.study.name == name)
     known = next(matches, None)
     if known is None or not known.models:
-        raise OperatorError(f"initial: there is no study {name} that has a model; see p2pfl-node study list")
+        raise OperatorError(f"initial: there is no study {name} that has a model", remedy="see p2pfl-node study list")
 
     digest = known.best or known.models[-1].digest
     if digest not in known.stored:
-        raise OperatorError(f"initial: the best model of {name} is not on this node; start the study on another node")
+        raise OperatorError(
+            f"initial: the best model of {name} is not on this node", remedy="start the study on another node"
+        )
     return digest, known.study
 
 

@@ -65,7 +65,7 @@ def collect_files(
             raise OperatorError(f"{path} has a private key, which all members would get; keep it out of the bundle")
         size += len(files[name])
         if size > MAX_BYTES:
-            raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB; see --weights")
+            raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB", remedy="see --weights")
 
     for pattern in include:
         if not any(fnmatch.fnmatchcase(name, pattern) for name in files):
@@ -129,19 +129,19 @@ def _read_text(path: Path) -> str:
     with state_errors("read", path), path.open("rb") as file:
         content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
-        raise OperatorError(f"{path} exceeds a bundle's 1 MiB; pin large files with --weights")
+        raise OperatorError(f"{path} exceeds a bundle's 1 MiB", remedy="pin large files with --weights")
 
     try:
         return content.decode()
     except UnicodeDecodeError:
-        raise OperatorError(f"{path} is not UTF-8 text; convert it, or pin it with --weights") from None
+        raise OperatorError(f"{path} is not UTF-8 text", remedy="convert it, or pin it with --weights") from None
 
 
 def write_bundle(bundle: Bundle, folder: Path) -> None:
     """Write the files and their listing into a new or empty directory. Raises OperatorError."""
     with state_errors("write", folder):
         if folder.exists() and any(folder.iterdir()):
-            raise OperatorError(f"{folder} is not empty; choose another directory")
+            raise OperatorError(f"{folder} is not empty", remedy="choose another directory")
 
         files = {**bundle.files, LISTING_FILE: bundle.listing}
         for name, text in files.items():

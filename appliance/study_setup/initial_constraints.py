@@ -59,6 +59,6 @@ def _validate(study: Study, required: Mapping[str, Direction]) -> None:
 
     if dropped:
         raise OperatorError(
-            "initial: its trees have monotone constraints, which this study must repeat; add "
-            f"{', '.join(dropped)} to [task.options.trees.monotone], or remove initial"
+            "initial: its trees have monotone constraints, which this study must repeat",
+            remedy=f"add {', '.join(dropped)} to [task.options.trees.monotone], or remove initial",
         )

@@ -65,9 +65,11 @@ def install_weights(task: TaskSettings, sources: Sequence[Path], prepared: Path)
     """
     if not can_prepare_weights(task):
         if sources and task.files:
-            raise OperatorError("--weights: this study's code opens its files itself; copy them to studies.code")
+            raise OperatorError(
+                "--weights: this study's code opens its files itself", remedy="copy them to studies.code"
+            )
         if sources:
-            raise OperatorError("--weights: this study pins no files; remove the option")
+            raise OperatorError("--weights: this study pins no files", remedy="remove the option")
         return False
 
     try:
@@ -81,7 +83,9 @@ def install_weights(task: TaskSettings, sources: Sequence[Path], prepared: Path)
         if not damaged:
             return False
         if not sources:
-            raise OperatorError(f"{target / damaged[0]} is damaged; install the files again, with --weights DIR")
+            raise OperatorError(
+                f"{target / damaged[0]} is damaged", remedy="install the files again, with --weights DIR"
+            )
     if not sources:
         return False
 
@@ -132,13 +136,18 @@ def _find_original(name: str, digest: Digest, sources: Sequence[Path]) -> _Origi
 
     for path in candidates:
         if path.name == path_in_study.name and os.path.islink(path) and not os.path.exists(path):
-            raise OperatorError(f"--weights: {path} is a broken link; copy the directory here with cp -RL or rsync -L")
+            raise OperatorError(
+                f"--weights: {path} is a broken link", remedy="copy the directory here with cp -RL or rsync -L"
+            )
         if path.name == path_in_study.name and os.path.isfile(path):
             raise OperatorError(
-                f"--weights: {path} is not the {name} that the study pins ({digest}); get it from the study's author"
+                f"--weights: {path} is not the {name} that the study pins ({digest})",
+                remedy="get it from the study's author",
             )
     shown = ", ".join(map(str, sources))
-    raise OperatorError(f"--weights: {name} is not in {shown}; name the study's NAME.files, or the model's directory")
+    raise OperatorError(
+        f"--weights: {name} is not in {shown}", remedy="name the study's NAME.files, or the model's directory"
+    )
 
 
 def _has_digest(path: Path, digest: Digest, owner: int | None = None) -> bool:
@@ -166,7 +175,9 @@ def _open_file(path: Path, owner: int | None) -> BufferedReader:
     is_foreign = owner not in (None, status.st_uid) and not status.st_mode & stat.S_IROTH
     if is_foreign and os.geteuid() == 0:
         os.close(fd)
-        raise OperatorError(f"--weights: {path} is private, and has another owner than its directory; give it that one")
+        raise OperatorError(
+            f"--weights: {path} is private, and has another owner than its directory", remedy="give it that one"
+        )
     return os.fdopen(fd, "rb")
 
 
@@ -181,7 +192,9 @@ def _install(task: TaskSettings, originals: dict[str, _Original], target: Path) 
     shutil.rmtree(staging, ignore_errors=True)  # of a run that was killed
     size = sum(original.path.stat().st_size for original in originals.values())
     if shutil.disk_usage(target.parent).free < size + RESERVED_BYTES:
-        raise OperatorError(f"{target.parent} has no room for the pinned files ({format_size(size)}); free some space")
+        raise OperatorError(
+            f"{target.parent} has no room for the pinned files ({format_size(size)})", remedy="free some space"
+        )
 
     staging.mkdir(mode=0o700)
     try:
@@ -215,7 +228,7 @@ def _grant_access(task: TaskSettings, directory: Path) -> None:
         try:
             shutil.chown(directory, group=_TRAINER_GROUP)
         except LookupError:
-            raise OperatorError(f"this machine has no group {_TRAINER_GROUP}; install the packages") from None
+            raise OperatorError(f"this machine has no group {_TRAINER_GROUP}", remedy="install the packages") from None
     directory.chmod(0o750)
 
 

@@ -46,7 +46,7 @@ def validate_quotes(stream: ByteStream, encoding: TextEncoding, separator: str) 
     for (line, values), (_, trimmed_values) in record_pairs:
         stripped = list(map(str.strip, values or ()))
         if trimmed_values is None or list(map(str.strip, trimmed_values)) != stripped:
-            raise OperatorError(f"{path}: line {line} has a space before a quote; remove such spaces")
+            raise OperatorError(f"{path}: line {line} has a space before a quote", remedy="remove such spaces")
 
 
 def _strict_records(

@@ -48,11 +48,13 @@ def write_workbook(file: TableFile, extra: pa.Table, path: Path) -> None:
     try:
         import xlsxwriter  # noqa: PLC0415 - only this format needs it
     except ImportError:
-        raise OperatorError("writing a workbook needs xlsxwriter; install it, or write .csv or .parquet") from None
+        raise OperatorError(
+            "writing a workbook needs xlsxwriter", remedy="install it, or write .csv or .parquet"
+        ) from None
 
     header = [*file.header, *extra.column_names]
     if len(extra) >= _MAX_SHEET_ROWS or len(header) > _MAX_SHEET_COLUMNS:
-        raise OperatorError(f"{file.path} has more rows or columns than a sheet holds; write .csv or .parquet")
+        raise OperatorError(f"{file.path} has more rows or columns than a sheet holds", remedy="write .csv or .parquet")
 
     numbers = _number_columns(file) if isinstance(file, CsvFile) else {}
     with path.open("wb") as sink, tempfile.TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
@@ -198,7 +200,7 @@ def _write_cell(sheet: "Worksheet", position: tuple[int, int], cell: object, for
     else:
         text = str(cell)
         if len(text) > _MAX_CELL_CHARS:
-            raise OperatorError(f"row {row + 1} has a longer text than a cell holds; write .csv or .parquet")
+            raise OperatorError(f"row {row + 1} has a longer text than a cell holds", remedy="write .csv or .parquet")
         sheet.write_string(row, column, text)
 
 

@@ -91,7 +91,7 @@ def open_table(path: Path, mapping: ColumnMapping, expected: Collection[str] | N
 
 
 def _unsupported(path: Path, name: str) -> OperatorError:
-    return OperatorError(f"{path} is {name}, which can't be read; export the table as CSV UTF-8 or Parquet")
+    return OperatorError(f"{path} is {name}, which can't be read", remedy="export the table as CSV UTF-8 or Parquet")
 
 
 @contextlib.contextmanager

@@ -94,7 +94,7 @@ class ParquetFolder(TableFile):
         types = dict[str, list[pa.DataType]]()
         for part, partition in zip(self._parts, self._partitions, strict=True):
             if len(set(part.names)) < len(part.names):
-                raise OperatorError(f"{part.path} has two columns of the same name; rename one")
+                raise OperatorError(f"{part.path} has two columns of the same name", remedy="rename one")
 
             part_types = dict(zip(part.names, part.schema.types, strict=True))
             for key in partition:
@@ -155,7 +155,8 @@ class ParquetFolder(TableFile):
             return column.cast(dtype)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError):
             raise OperatorError(
-                f"{self.path}: the files have incompatible types for {escape_unprintable(name)}; write them again"
+                f"{self.path}: the files have incompatible types for {escape_unprintable(name)}",
+                remedy="write them again",
             ) from None
 
     def location(self, row: int) -> str:
@@ -185,14 +186,16 @@ def _find_parts(folder: Path) -> list[Path]:
     """Return the files below a folder, sorted. Raises OperatorError unless they form a plain Parquet table."""
     for pattern, name in _TABLE_FORMATS.items():
         if any(folder.glob(pattern)):
-            raise OperatorError(f"{folder} is {name} table, which can't be read; export it as Parquet")
+            raise OperatorError(f"{folder} is {name} table, which can't be read", remedy="export it as Parquet")
 
     parts = sorted(visible_files(folder))
     for part in parts:
         with part.open("rb") as file:
             if file.read(4) != PARQUET_MAGIC:
                 other = escape_unprintable(str(part.relative_to(folder)))
-                raise OperatorError(f"{folder} is a folder, and {other} in it is not Parquet; name one file instead")
+                raise OperatorError(
+                    f"{folder} is a folder, and {other} in it is not Parquet", remedy="name one file instead"
+                )
 
     if not parts:
         raise OperatorError(f"{folder} is a folder without Parquet files")

@@ -78,7 +78,7 @@ class TableFile(ABC):
             yield pa.Table.from_arrays([*batch.columns, *part.columns], schema=schema)
 
         if start < len(extra):
-            raise OperatorError(f"{self.path} changed while it was read; try again")
+            raise OperatorError(f"{self.path} changed while it was read", remedy="try again")
 
     def cells(self, rows: Collection[int]) -> dict[int, list[str]]:
         """Return all cells of some zero-based rows as stripped text."""

@@ -44,7 +44,7 @@ def check_target(source: Path, target: Path) -> None:
     with contextlib.suppress(OSError):
         is_inside_source = source.resolve() in target.resolve().parents
         if is_inside_source or target.samefile(source):
-            raise OperatorError(f"{target} would change the input {source}; choose another --out")
+            raise OperatorError(f"{target} would change the input {source}", remedy="choose another --out")
 
     suffix, compression = _format_and_compression(target)
     is_compressed_binary = compression is not None and suffix in _BINARY_SUFFIXES
@@ -101,8 +101,8 @@ def _reject_periods(file: TableFile) -> None:
     for field in next(file.batches()).schema:
         if _extension_name(field) == "pandas.period":
             raise OperatorError(
-                f"{file.path}: {escape_unprintable(field.name)} holds pandas periods, which only Parquet keeps; "
-                "write .parquet, or convert the column to dates or text"
+                f"{file.path}: {escape_unprintable(field.name)} holds pandas periods, which only Parquet keeps",
+                remedy="write .parquet, or convert the column to dates or text",
             )
 
 

@@ -57,7 +57,7 @@ def load_sheet(path: Path, wanted: str) -> Sheet:
     try:
         import python_calamine as calamine  # noqa: PLC0415 - a trainer's own Python may lack it
     except ImportError:
-        raise OperatorError(f"{path} is a workbook; install python-calamine, or save it as CSV") from None
+        raise OperatorError(f"{path} is a workbook", remedy="install python-calamine, or save it as CSV") from None
 
     try:
         with zipfile.ZipFile(path) as archive:

@@ -64,7 +64,7 @@ def _require_same_types(column: str, selected: Iterable[Value], merged: list[Val
         text = format_value(value)
         if value not in merged and text in merged_texts:
             raise OperatorError(
-                f'task.options.where.{column}: where and merge have both {text} and "{text}"; use one spelling'
+                f'task.options.where.{column}: where and merge have both {text} and "{text}"', remedy="use one spelling"
             )
 
 

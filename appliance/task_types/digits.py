@@ -14,9 +14,9 @@ class Digits(TaskType):
 
     def validate_source(self, source: SourceName) -> None:
         if source == "images":
-            raise OperatorError(f"the task {self.task.name} needs digits or mnist; remove --task")
+            raise OperatorError(f"the task {self.task.name} needs digits or mnist", remedy="remove --task")
         if source == "table":
-            raise OperatorError(f"the task {self.task.name} needs images, not a table; remove --task")
+            raise OperatorError(f"the task {self.task.name} needs images, not a table", remedy="remove --task")
 
     def split_settings(self) -> dict[str, object]:
         return {}

@@ -93,14 +93,15 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
 
     if options.last_layer and not has_linear_last_layer(options.architecture):
         raise OperatorError(
-            f"task.options.last_layer: {options.architecture} does not end with a linear layer that has a bias; remove "
-            "this key"
+            f"task.options.last_layer: {options.architecture} does not end with a linear layer that has a bias",
+            remedy="remove this key",
         )
     if options.weights is not None and options.weights not in task.files:
         raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")
     if is_private and options.group is not None:
         raise OperatorError(
             "task.options.group can't be used with privacy.epsilon, which protects one image, not all images of a "
-            "patient; remove one of the two"
+            "patient",
+            remedy="remove one of the two",
         )
     return options

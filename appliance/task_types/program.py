@@ -15,11 +15,13 @@ class Program(TaskType):
     def validate(self, study: Study) -> None:
         if study.rounds.uses_unseen_rows:
             raise OperatorError(
-                "rounds.rows: a program chooses its own rows, so no site has a record of those that trained the model; "
-                "remove this key"
+                "rounds.rows: a program chooses its own rows, so no site has a record of those that trained the model",
+                remedy="remove this key",
             )
 
     def validate_export(self, study: Study, form: str) -> None:
         super().validate_export(study, form)
         if form in ("torch", "onnx"):
-            raise OperatorError("only the sites' own program has this study's network; use --format safetensors")
+            raise OperatorError(
+                "only the sites' own program has this study's network", remedy="use --format safetensors"
+            )

@@ -16,4 +16,4 @@ def validate_threshold(threshold: float | UnsetType, classes: Sequence[str]) -> 
     if threshold is UNSET or len(classes) == 2:
         return
     kind = f"has {len(classes)}" if classes else "is a regression"
-    raise OperatorError(f"task.options.threshold: needs two classes, and this study {kind}; remove it")
+    raise OperatorError(f"task.options.threshold: needs two classes, and this study {kind}", remedy="remove it")

@@ -36,7 +36,7 @@ class Trees(Tabular):
     def validate_export(self, study: Study, form: str) -> None:
         if form == "onnx":
             raise OperatorError(
-                f"the boosted trees of {study.name} can't be exported to ONNX; use --format lightgbm or torch"
+                f"the boosted trees of {study.name} can't be exported to ONNX", remedy="use --format lightgbm or torch"
             )
 
     def key_rules(self) -> KeyRules:

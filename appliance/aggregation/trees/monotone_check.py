@@ -15,8 +15,8 @@ def verify_constraints(forest: Forest, monotone: Mapping[str, Direction], number
     """Raise OperatorError if a study's own model violates its constraints, which only a faulty member can cause."""
     if violation := find_violation(forest, monotone, numbers):
         raise OperatorError(
-            f"this version is not {violation}, although the study requires it; use an earlier version, and report "
-            "the fault to the other members"
+            f"this version is not {violation}, although the study requires it",
+            remedy="use an earlier version, and report the fault to the other members",
         )
 
 

@@ -178,7 +178,9 @@ def _request_admission(api: NodeApi, member: MemberFile, fingerprint: str | None
     if members.voters and not members.fingerprints:
         raise OperatorError("this cluster has a shared CA: p2pfl-node member add NODE --host HOST")
     if name in members.fingerprints and not replace:
-        raise OperatorError(f"{name} is already a member, with another fingerprint; to replace that, add --replace")
+        raise OperatorError(
+            f"{name} is already a member, with another fingerprint", remedy="to replace that, add --replace"
+        )
     if replace and name not in members.fingerprints:
         raise OperatorError(f"{name} is not a member; leave out --replace")
     _check_address(members, name, parse_address(member.record.address))
@@ -250,7 +252,7 @@ def _withdraw(api: NodeApi, site: NodeName, name: str) -> None:
     admissions = [request for request in api.members().requests if request.fingerprint]
     has_asked = any(request.node == name and site in request.by for request in admissions)
     if not has_asked:
-        raise OperatorError(f"this site has no pending request to admit {name}; see p2pfl-node member list")
+        raise OperatorError(f"this site has no pending request to admit {name}", remedy="see p2pfl-node member list")
 
     api.submit_request(AdmitMember(node=name, record=MemberRecord(address=""), wanted=False))
     click.echo(f"withdrew this site's request to admit {name}")
@@ -270,8 +272,8 @@ def _add_with_shared_ca(api: NodeApi, request: AddMember) -> None:
 
     reason = _explain_not_caught_up(api.active_status(), node)
     raise OperatorError(
-        f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: {reason}. It becomes one as "
-        f"soon as it has caught up; to cancel, run: p2pfl-node member remove {node}"
+        f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: {reason}. It becomes one as soon as it has caught up",
+        remedy=f"to cancel, run: p2pfl-node member remove {node}",
     )
 
 
@@ -393,7 +395,9 @@ def update(*, file: Path, host: str | None, mesh_port: int | None, outbound_only
         identity = MemberIdentity(directory=config.cluster.file.parent, name=name)
         if new_key and not identity.consensus_key.exists():
             identity.add_key()  # the node can't start without the file
-            raise OperatorError(f"{identity.consensus_key}: was missing; start the node, and run this command again")
+            raise OperatorError(
+                f"{identity.consensus_key}: was missing", remedy="start the node, and run this command again"
+            )
 
     members = NodeApi(config.state).members()
     _require_can_update(members, name, has_identity=identity is not None, new_key=new_key)
@@ -422,10 +426,12 @@ def _require_can_update(members: MembersView, name: NodeName, *, has_identity: b
     has_shared_ca = members.record is None
     if has_shared_ca and has_identity:
         raise OperatorError(
-            "the migration from the shared CA is pending; see p2pfl-node member list, and retry after it"
+            "the migration from the shared CA is pending", remedy="see p2pfl-node member list, and retry after it"
         )
     if has_shared_ca and new_key:
-        raise OperatorError("with a shared CA, the certificate's key signs the votes; replace it: p2pfl-node pki renew")
+        raise OperatorError(
+            "with a shared CA, the certificate's key signs the votes", remedy="replace it: p2pfl-node pki renew"
+        )
 
 
 def _changed_address(
@@ -450,8 +456,8 @@ def commit_own_record(config: Config, record: MemberRecord) -> None:
     while not _has_record(api.members(), config.node, record):
         if time.monotonic() >= deadline:
             raise OperatorError(
-                f"the change was requested, but not committed within {COMMIT_TIMEOUT_S:.0f} s; see p2pfl-node status, "
-                "and then run this command again"
+                f"the change was requested, but not committed within {COMMIT_TIMEOUT_S:.0f} s",
+                remedy="see p2pfl-node status, and then run this command again",
             )
         time.sleep(POLL_INTERVAL_S)
 

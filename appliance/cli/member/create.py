@@ -151,7 +151,9 @@ def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: 
 
     current = find_own_name(identity.directory)
     if current is not None and current != identity.name:
-        raise OperatorError(f"{identity.directory} has the keys of {current}; use that name, or another --config")
+        raise OperatorError(
+            f"{identity.directory} has the keys of {current}", remedy="use that name, or another --config"
+        )
 
     has_identity = current is not None or has_joined
     if identity.is_replacement and not has_identity:
@@ -163,7 +165,9 @@ def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: 
         )
 
     if not identity.files.certificate.exists() and identity.member_file.exists():
-        raise OperatorError(f"{identity.member_file}: exists without its keys, and is never overwritten; move it away")
+        raise OperatorError(
+            f"{identity.member_file}: exists without its keys, and is never overwritten", remedy="move it away"
+        )
     if identity.files.certificate.exists() and makes_certificate:
         raise OperatorError(
             f"{identity.pki} already has a certificate, which is never overwritten. To change only the address, leave "

@@ -129,7 +129,9 @@ def _write_cluster_file(file: ClusterFile, out: Path | None) -> Path:
     """Write a cluster file, and return its path. It may replace only an earlier file of the same cluster."""
     out = out or Path(f"{file.name}.cluster.json")
     if out.exists() and not _may_replace(out, file):
-        raise OperatorError(f"{out}: exists with other content, and is never overwritten; move it, or use --out")
+        raise OperatorError(
+            f"{out}: exists with other content, and is never overwritten", remedy="move it, or use --out"
+        )
 
     write_atomically(out, encode_file(file), PUBLIC_MODE)
     return out

@@ -56,7 +56,9 @@ def _read_entries(log: Any) -> list[Any]:
     try:
         entries = [log.serializer.unpack(line) for line in lines]
     except ValueError as error:
-        raise StateError(f"{path} is damaged ({error}); move its directory away, and the node catches up") from None
+        raise StateError(
+            f"{path} is damaged ({error})", remedy="move its directory away, and the node catches up"
+        ) from None
 
     if torn:
         torn_path = quarantine_path(path)

@@ -83,7 +83,7 @@ def read_proxy_credentials(path: Path, source: str) -> bytes:
         if not path.exists():
             if ":" in str(path):  # it may be the password
                 raise ConfigurationError(f"{source}: must name a file, which has USER:PASSWORD in it")
-            raise ConfigurationError(f"{source}: {path} is missing; write USER:PASSWORD into it")
+            raise ConfigurationError(f"{source}: {path} is missing", remedy="write USER:PASSWORD into it")
 
     content = read_secret(path).removeprefix(codecs.BOM_UTF8)
     lines = content.strip(b"\r\n").splitlines()

@@ -46,7 +46,7 @@ class CaStore:
             try:
                 trust = trust.with_crl(read_file(path))
             except RemoteError as error:
-                raise OperatorError(f"{path}: {error.reason}; restore the latest CRL from a node") from None
+                raise OperatorError(f"{path}: {error.reason}", remedy="restore the latest CRL from a node") from None
         return trust.crls[0]
 
     def issued(self) -> list[x509.Certificate]:

@@ -120,7 +120,7 @@ def _validate_usages(certificate: x509.Certificate) -> None:
         elif isinstance(value, x509.KeyUsage) and not value.digital_signature:
             missing.append("the key usage digitalSignature")
         elif isinstance(value, x509.BasicConstraints) and value.ca:
-            raise OperatorError("the certificate is that of a CA; ask for a TLS server and client certificate")
+            raise OperatorError("the certificate is that of a CA", remedy="ask for a TLS server and client certificate")
 
     if missing:
         usages = " and ".join(missing)

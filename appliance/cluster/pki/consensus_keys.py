@@ -32,7 +32,9 @@ def read_consensus_keys(path: Path) -> dict[bytes, EllipticCurvePrivateKey]:
 
     usable = {encode_consensus_key(key): key for key in keys if isinstance(key, EllipticCurvePrivateKey)}
     if not usable:
-        raise OperatorError(f"{path}: is not a consensus key; restore it, or run p2pfl-node member update --new-key")
+        raise OperatorError(
+            f"{path}: is not a consensus key", remedy="restore it, or run p2pfl-node member update --new-key"
+        )
     return usable
 
 

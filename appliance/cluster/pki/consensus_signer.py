@@ -173,4 +173,6 @@ def _load_certificates(file: Path) -> list[x509.Certificate]:
     except OSError as error:
         raise StateError(f"{file} can't be read ({error.strerror})") from error
     except X509_ERRORS:
-        raise StateError(f"{file} is corrupt; remove it: the other nodes will resend their certificates") from None
+        raise StateError(
+            f"{file} is corrupt", remedy="remove it: the other nodes will resend their certificates"
+        ) from None

@@ -92,8 +92,8 @@ class NodeIdentity:
         cert_path = files.certificate
         if key.public_key() != certificate.public_key():
             raise OperatorError(
-                f"{files.private_key}: this private key does not match the certificate {cert_path}; "
-                "install the key and certificate that belong together"
+                f"{files.private_key}: this private key does not match the certificate {cert_path}",
+                remedy="install the key and certificate that belong together",
             )
 
         if is_anchored:
@@ -111,8 +111,8 @@ class NodeIdentity:
         if name != node:
             owner = name or "no node"
             raise OperatorError(
-                f"{cert_path}: is the certificate of {owner}, but this node is {node}; "
-                "correct the key `node` in the configuration, or install this node's certificate"
+                f"{cert_path}: is the certificate of {owner}, but this node is {node}",
+                remedy="correct the key `node` in the configuration, or install this node's certificate",
             )
 
         for ca in authorities:
@@ -252,7 +252,7 @@ def read_certificate(path: Path) -> x509.Certificate:
         certificate.public_key()  # force parsing, which is lazy
         return certificate
     except X509_ERRORS:
-        raise OperatorError(f"{path}: is not a PEM certificate; install the one that was issued") from None
+        raise OperatorError(f"{path}: is not a PEM certificate", remedy="install the one that was issued") from None
 
 
 def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
@@ -260,9 +260,13 @@ def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(content, password=None)
     except X509_ERRORS:
-        raise OperatorError(f"{path}: is not an unencrypted PEM private key; install this node's key") from None
+        raise OperatorError(
+            f"{path}: is not an unencrypted PEM private key", remedy="install this node's key"
+        ) from None
     if not isinstance(key, EllipticCurvePrivateKey):
-        raise OperatorError(f"{path}: is not an elliptic-curve key (P-256); create one with p2pfl-node pki csr")
+        raise OperatorError(
+            f"{path}: is not an elliptic-curve key (P-256)", remedy="create one with p2pfl-node pki csr"
+        )
     return key
 
 

@@ -169,7 +169,7 @@ class TrustStore:
         try:
             crls = [_latest_crl(crl_blocks, ca) for ca in authorities]
         except RemoteError as error:
-            raise OperatorError(f"{path}: {error.reason}; install the CA's ca.pem unmodified") from None
+            raise OperatorError(f"{path}: {error.reason}", remedy="install the CA's ca.pem unmodified") from None
         return cls(authorities=authorities, crls=tuple(crls))
 
     @classmethod

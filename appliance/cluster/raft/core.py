@@ -274,7 +274,9 @@ class Raft:
     def propose_membership(self, membership: Membership, now: Monotonic) -> None:
         """Propose a membership that is one change away. Raises OperatorError if rejected."""
         if self._leader_state is None or not self.is_established_leader:
-            raise OperatorError("this node is not the leader, or was only just elected; ask the leader, or retry")
+            raise OperatorError(
+                "this node is not the leader, or was only just elected", remedy="ask the leader, or retry"
+            )
         self._leader_state.propose_membership(membership, now)
         self._roles.step_down_if_removed(now)
 

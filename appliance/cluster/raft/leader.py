@@ -292,9 +292,11 @@ class LeaderState:
         leaders could be pending with disjoint majorities. Raises OperatorError if the change is rejected.
         """
         if not self._accepts_proposals(now):
-            raise OperatorError("this node is transferring leadership, or has no quorum; retry, or ask the next leader")
+            raise OperatorError(
+                "this node is transferring leadership, or has no quorum", remedy="retry, or ask the next leader"
+            )
         if self._log.membership_index > self._log.commit:
-            raise OperatorError("another membership change is in progress; retry when it is done")
+            raise OperatorError("another membership change is in progress", remedy="retry when it is done")
 
         down = membership.voters.keys() - self._live_followers(now) - {self._node}
         num_voters = len(membership.voters)

@@ -157,9 +157,9 @@ def _find_columns(table: Table, names: Sequence[str], option: str) -> list[str]:
         matches = [file_name for file_name in table.names if normalize_value(file_name) in spellings]
         if not matches:
             raise OperatorError(
-                f"{option} {escape_unprintable(name)}: the table has no such column; see p2pfl-node data describe. "
-                "If an earlier publication made this choice, withdraw that description, and publish with the other "
-                "choices that data withdraw prints"
+                f"{option} {escape_unprintable(name)}: the table has no such column",
+                remedy="see p2pfl-node data describe. If an earlier publication made this choice, withdraw that "
+                "description, and publish with the other choices that data withdraw prints",
             )
         found += matches
     return found

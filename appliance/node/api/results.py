@@ -21,7 +21,7 @@ def require_result(study: StudyView) -> None:
     """Raise OperatorError unless the study is an analysis that has committed a result."""
     name = study.name
     if study.kind.has_model:
-        raise OperatorError(f"the study {name} is not an analysis; see p2pfl-node study result {name}")
+        raise OperatorError(f"the study {name} is not an analysis", remedy=f"see p2pfl-node study result {name}")
     if study.has_result:
         return
 

@@ -27,7 +27,7 @@ def read_reviews(state: Path) -> dict[StudyName, Review]:
     try:
         return _decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise OperatorError(f"{path} is damaged; remove it, and review the studies again") from None
+        raise OperatorError(f"{path} is damaged", remedy="remove it, and review the studies again") from None
 
 
 def write_review(state: Path, name: StudyName, review: Review) -> None:

@@ -380,8 +380,9 @@ class WorkQueue:
             if self._refusal_throttle.allows(work, self._clock()):
                 log.warning("refused a second training program, %s: %s holds %s", caller, other_holder.caller, work)
             raise WorkHeldError(
-                f"another program holds {work}: {other_holder.caller}; stop it first "
-                "(for the built-in trainer: systemctl mask --now p2pfl-trainer, or p2pfl-node run --no-trainer)"
+                f"another program holds {work}: {other_holder.caller}",
+                remedy="stop it first (for the built-in trainer: systemctl mask --now p2pfl-trainer, or p2pfl-node "
+                "run --no-trainer)",
             )
 
         self._holders = {name: holder for name, holder in self._holders.items() if self._is_responsive(holder)}

@@ -103,8 +103,8 @@ class ReportedEpsilons:
         start = start_id(order.study.digest, order.started_at)
         if fall := self.describe_fall(start, order.study.name):
             raise UnaccountedError(
-                f"{fall}; the data has a privacy budget ({budget.key}), so this site sends nothing more in this "
-                "study; start a new study, with a Task or with code that saves its accountant"
+                f"{fall}; the data has a privacy budget ({budget.key}), so this site sends nothing more in this study",
+                remedy="start a new study, with a Task or with code that saves its accountant",
             )
 
     def merge(self, other: "ReportedEpsilons") -> None:

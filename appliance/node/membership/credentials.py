@@ -233,7 +233,9 @@ class Credentials:
         try:
             return shared.identity.trust.merged(TrustStore.read(self._trust_path))
         except OperatorError:
-            raise OperatorError(f"{self._trust_path}: is corrupt; remove it, peers will resend the CRLs") from None
+            raise OperatorError(
+                f"{self._trust_path}: is corrupt", remedy="remove it, peers will resend the CRLs"
+            ) from None
 
     def _build_trust(self) -> TrustStore:
         """Return the trust store with the members' anchors, the shared CAs while they are in use, and all CRLs.

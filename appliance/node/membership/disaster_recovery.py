@@ -151,7 +151,7 @@ def open_for_recovery(config: Config) -> Iterator[Recovery]:
     if config.consensus.engine == "raftos":
         raise OperatorError("the raftos engine does not support recovery into a new cluster")
     if config.state.exists() and not os.access(config.state, os.W_OK | os.X_OK):
-        raise OperatorError(f"only the owner of {config.state} may modify it; run it with sudo")
+        raise OperatorError(f"only the owner of {config.state} may modify it", remedy="run it with sudo")
 
     with contextlib.ExitStack() as stack:
         if config.state.exists():

@@ -114,8 +114,8 @@ class Join:
         if name := find_own_name(directory):
             return MemberIdentity(directory=directory, name=name)
         raise OperatorError(
-            f"{directory} has no member's certificate with its NAME.member.json; run p2pfl-node member create first, "
-            "or give the same --config as then"
+            f"{directory} has no member's certificate with its NAME.member.json",
+            remedy="run p2pfl-node member create first, or give the same --config as then",
         )
 
     def _check_own_entry(self) -> None:
@@ -176,7 +176,7 @@ class Join:
         if self.has_known_fingerprint:
             if len(file.changes) < len(previous.changes) or reverts_to_founding:
                 raise OperatorError(
-                    f"it is older than {self._cluster_file_path}; ask for a new one: p2pfl-node member export"
+                    f"it is older than {self._cluster_file_path}", remedy="ask for a new one: p2pfl-node member export"
                 )
             return
         if not self._has_log:
@@ -186,7 +186,8 @@ class Join:
             raise OperatorError(self._other_cluster_text(previous.name))
         if file.is_export and file.recovery < previous.recovery:
             raise OperatorError(
-                f"it predates the recovery in {self._cluster_file_path}; ask for a new one: p2pfl-node member export"
+                f"it predates the recovery in {self._cluster_file_path}",
+                remedy="ask for a new one: p2pfl-node member export",
             )
 
         are_founding_files = not previous.is_export and not file.is_export
@@ -200,8 +201,8 @@ class Join:
         """Plan the join of a node that has no cluster file yet: a new node, or a node under a shared CA."""
         if self._has_log and not self._old_cluster_table:
             raise OperatorError(
-                f"{self.state_dir} has the state of a cluster that {self._config_path} does not describe; restore that "
-                "configuration, move the state away, or choose another directory with --state"
+                f"{self.state_dir} has the state of a cluster that {self._config_path} does not describe",
+                remedy="restore that configuration, move the state away, or choose another directory with --state",
             )
         if not self._has_log:
             self.writes_new_config = True

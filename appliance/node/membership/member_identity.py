@@ -72,7 +72,9 @@ class MemberIdentity:
         """Create a root CA, and the node's key and certificate."""
         is_empty_directory = ca_directory.is_dir() and not any(ca_directory.iterdir())
         if ca_directory.exists() and not is_empty_directory:
-            raise OperatorError(f"{ca_directory}: already exists and is never overwritten; choose another with --ca")
+            raise OperatorError(
+                f"{ca_directory}: already exists and is never overwritten", remedy="choose another with --ca"
+            )
 
         key = self._load_or_create_key()
         authority = Authority.create(self.name, is_anchor=True)
@@ -209,7 +211,7 @@ def read_private_key(path: Path) -> EllipticCurvePrivateKey:
         key = load_pem_private_key(read_secret(path), password=None)
         if isinstance(key, EllipticCurvePrivateKey):
             return key
-    raise OperatorError(f"{path}: is not a private key; move it away, and make a new signing request")
+    raise OperatorError(f"{path}: is not a private key", remedy="move it away, and make a new signing request")
 
 
 def make_directory(path: Path, mode: int = 0o700) -> None:
@@ -222,6 +224,8 @@ def make_directory(path: Path, mode: int = 0o700) -> None:
                 owner = path.parent.stat()
                 os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
     except PermissionError:
-        raise OperatorError(f"{path}: permission denied; run it with sudo, or choose another --config") from None
+        raise OperatorError(
+            f"{path}: permission denied", remedy="run it with sudo, or choose another --config"
+        ) from None
     except OSError as error:
         raise OperatorError(f"{path}: can't be created ({error.strerror})") from None

@@ -156,7 +156,7 @@ class ProposalHandler(Handler):
         try:
             if len(self._store.by_name.keys() - {study.name}) >= MAX_PROPOSALS:
                 raise OperatorError(
-                    f"this node has {MAX_PROPOSALS} proposals; remove one: p2pfl-node study delete NAME"
+                    f"this node has {MAX_PROPOSALS} proposals", remedy="remove one: p2pfl-node study delete NAME"
                 )
             self._store.require_same_weights(proposal)
             await self._starter.validate_proposal(study, initial, bundle)
@@ -174,7 +174,7 @@ class ProposalHandler(Handler):
         study = proposal.study
         if decision.digest != study.digest:
             raise OperatorError(
-                f"the proposal {study.name} was replaced; review it: p2pfl-node study show {study.name}"
+                f"the proposal {study.name} was replaced", remedy=f"review it: p2pfl-node study show {study.name}"
             )
         if decision.approves and not self._has_approval_file(study) and not self._is_accepted(study):
             raise OperatorError(f"only root can start a proposal: sudo p2pfl-node study approve {study.name}")
@@ -189,7 +189,7 @@ class ProposalHandler(Handler):
         """Remove the proposal that is listed under this name."""
         proposal = self.listed().get(name)
         if proposal is None:
-            raise OperatorError(f"there is no proposal {name[:100]}; see p2pfl-node study list")
+            raise OperatorError(f"there is no proposal {name[:100]}", remedy="see p2pfl-node study list")
 
         self._forget_attempt(proposal.study.name)
         self._store.remove(proposal.study.name)
@@ -197,8 +197,8 @@ class ProposalHandler(Handler):
     def _forget_attempt(self, name: StudyName) -> None:
         if self._attempts.get(name, _Attempt()).is_running:
             raise OperatorError(
-                f"the proposal {name} is being started, which needs this site's trainer; try again afterwards, "
-                "or see p2pfl-node status"
+                f"the proposal {name} is being started, which needs this site's trainer",
+                remedy="try again afterwards, or see p2pfl-node status",
             )
         self._attempts.pop(name, None)
 

@@ -99,8 +99,8 @@ class ProposalStore:
         """Raise OperatorError if a proposal's digest, which a reviewer may have noted, has stood for other weights."""
         if self._weights.get(proposal.study.digest, proposal.initial) != proposal.initial:
             raise OperatorError(
-                "initial: these settings were proposed with other weights; rename the file, so that the study gets "
-                "another digest"
+                "initial: these settings were proposed with other weights",
+                remedy="rename the file, so that the study gets another digest",
             )
 
     def put(self, proposal: Proposal) -> None:

@@ -76,7 +76,9 @@ def federate_trainer(
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     library = next((name for name in LOWEST_VERSIONS if name in packages), None)
     if library is None:
-        raise OperatorError(f"{type(trainer).__name__} is no Trainer of Lightning or Hugging Face; use federate")
+        raise OperatorError(
+            f"{type(trainer).__name__} is no Trainer of Lightning or Hugging Face", remedy="use federate"
+        )
 
     if is_private_process():
         raise refuse("federate_trainer", "a Trainer adds no noise", "call train_private in the loop of federate")

@@ -158,7 +158,9 @@ class KeptStateStore:
         try:
             self._objects.load(states)
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
-            raise OperatorError(f"{path} does not fit the objects of keep ({error}); remove its directory") from error
+            raise OperatorError(
+                f"{path} does not fit the objects of keep ({error})", remedy="remove its directory"
+            ) from error
 
     def remove(self, round_: int) -> None:
         remove(self._path(round_))

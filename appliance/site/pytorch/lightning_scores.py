@@ -55,5 +55,5 @@ def join_batches(batches: Sequence[Batch], trainer: Any) -> Batch:
 def _concatenate(name: str, parts: list[Tensor]) -> Tensor:
     shapes = {tuple(part.shape[1:]) for part in parts}
     if len(shapes) > 1:
-        raise OperatorError(f"validation_step returns {name} in several shapes; give one row for each sample")
+        raise OperatorError(f"validation_step returns {name} in several shapes", remedy="give one row for each sample")
     return torch.cat(parts)

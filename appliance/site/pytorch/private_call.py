@@ -78,8 +78,8 @@ def train_private(
 
     if is_private_process():
         raise OperatorError(
-            "in a private study, train_private runs only in the loop of federate, which charges the site's ledger; "
-            "remove the call before or after the loop"
+            "in a private study, train_private runs only in the loop of federate, which charges the site's ledger",
+            remedy="remove the call before or after the loop",
         )
     network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
     _announce_no_noise()

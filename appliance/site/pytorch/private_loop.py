@@ -48,7 +48,9 @@ class PrivateLoop(FederatedLoop):
         private_rules.check_kept(arguments.keep)
         self._optimizers = [each for each in arguments.keep if isinstance(each, Optimizer)]
         if not self._optimizers:
-            raise OperatorError("a private study needs the optimizer in keep; pass keep=[optimizer] to federate")
+            raise OperatorError(
+                "a private study needs the optimizer in keep", remedy="pass keep=[optimizer] to federate"
+            )
         for optimizer in self._optimizers:
             private_rules.check_optimizer(optimizer, root)
         self._evaluate = evaluate

@@ -105,16 +105,20 @@ class PrivateRound:
 
     def check_arguments(self, model: nn.Module, optimizer: Optimizer, samples: int, batch_size: int) -> None:
         if model is not self._module.root:
-            raise OperatorError("train_private has got another model than federate; pass the same one to both")
+            raise OperatorError("train_private has got another model than federate", remedy="pass the same one to both")
         if not any(optimizer is kept for kept in self._optimizers):
-            raise OperatorError("the optimizer of train_private is not in keep; pass keep=[optimizer] to federate")
+            raise OperatorError(
+                "the optimizer of train_private is not in keep", remedy="pass keep=[optimizer] to federate"
+            )
         if samples != self._train_samples:
-            raise OperatorError("train_samples differs from the training set's length; pass len(train_set) to federate")
+            raise OperatorError(
+                "train_samples differs from the training set's length", remedy="pass len(train_set) to federate"
+            )
         if batch_size != self._batch_size:
             raise OperatorError(
-                f"train_private has batch_size={batch_size}, and the study's budget is planned for {self._batch_size}; "
-                f"set training.batch_size = {batch_size} in the study, or give --batch-size {batch_size} to study new "
-                "or simulate. The number must not depend on the data"
+                f"train_private has batch_size={batch_size}, and the study's budget is planned for {self._batch_size}",
+                remedy=f"set training.batch_size = {batch_size} in the study, or give --batch-size {batch_size} to "
+                "study new or simulate. The number must not depend on the data",
             )
 
     def require_intact(self) -> None:

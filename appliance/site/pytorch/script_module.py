@@ -47,7 +47,9 @@ class ScriptModule:
         self.statistics: list[str] = []
         for name, tensor in self.tensors().items():
             if type(tensor).__name__ == "DTensor":
-                raise OperatorError(f"the tensor {name} is sharded; use Site.work for such a model, as fsdp.py does")
+                raise OperatorError(
+                    f"the tensor {name} is sharded", remedy="use Site.work for such a model, as fsdp.py does"
+                )
 
             if isinstance(tensor, nn.Parameter):
                 if not tensor.requires_grad:
@@ -153,7 +155,8 @@ class ScriptModule:
             if total != earlier_sums[name]:
                 raise OperatorError(
                     f"training has changed {name}, which sites don't exchange because it was frozen when the loop "
-                    "began; set its requires_grad to True before the loop"
+                    "began",
+                    remedy="set its requires_grad to True before the loop",
                 )
 
 

@@ -103,7 +103,7 @@ class TrainerRounds:
 
         if not self.counts_steps and number >= self.end:
             raise OperatorError(
-                f"the trainer's schedule ends after {self.end} epochs, but the study goes on; set rounds.last"
+                f"the trainer's schedule ends after {self.end} epochs, but the study goes on", remedy="set rounds.last"
             )
         return self._loop.part
 
@@ -111,8 +111,8 @@ class TrainerRounds:
         """Raise OperatorError if the trainer has left its loop by itself."""
         if not self._has_ended:
             raise OperatorError(
-                "the trainer has stopped before the study's end; remove its time limit, or the callback that stops it, "
-                "and set rounds.patience in the study"
+                "the trainer has stopped before the study's end",
+                remedy="remove its time limit, or the callback that stops it, and set rounds.patience in the study",
             )
 
     def load_global_model(self) -> None:

@@ -45,9 +45,13 @@ def load(data: Data, cache: Path) -> Shard:
         OperatorError: The settings are invalid, or the cache is unusable.
     """
     if data.source == "table":
-        raise OperatorError("data.source is table, but image tasks need digits or mnist; use task.name tabular")
+        raise OperatorError(
+            "data.source is table, but image tasks need digits or mnist", remedy="use task.name tabular"
+        )
     if data.source == "images":
-        raise OperatorError(f"data.source is images, but this task needs digits or mnist; use task.name {IMAGE_TASK}")
+        raise OperatorError(
+            "data.source is images, but this task needs digits or mnist", remedy=f"use task.name {IMAGE_TASK}"
+        )
 
     if data.source == "digits":
         all_training, all_held_out = read_shard(_DIGITS)
@@ -188,8 +192,8 @@ def _run_prepare(shards: Sequence[tuple[Data, Path]]) -> None:
     except subprocess.TimeoutExpired:
         first_data, _ = shards[0]
         raise OperatorError(
-            f"data.path: preparing {first_data.path} took over {_PREPARE_TIMEOUT_S:.0f} s and was stopped; copy the "
-            "data to a faster disk"
+            f"data.path: preparing {first_data.path} took over {_PREPARE_TIMEOUT_S:.0f} s and was stopped",
+            remedy="copy the data to a faster disk",
         ) from None
 
     if child.returncode:

@@ -52,8 +52,8 @@ def _require_length(task: Task) -> None:
         len(task.training)
     except TypeError as error:
         raise OperatorError(
-            f"the task {task.name}: its training set has no length ({error}), which is the weight of its updates; "
-            "add a __len__ that counts the samples"
+            f"the task {task.name}: its training set has no length ({error}), which is the weight of its updates",
+            remedy="add a __len__ that counts the samples",
         ) from error
 
 

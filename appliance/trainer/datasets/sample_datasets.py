@@ -225,7 +225,8 @@ class _SeededBatches:
                 log.warning("sample %d can't be read", index, exc_info=error)
                 return OperatorError(
                     f"bad data: sample {index} of the dataset {type(self._dataset).__name__} can't be read "
-                    f"({type(error).__name__}; this site's log has the details); correct or remove the sample"
+                    f"({type(error).__name__}; this site's log has the details)",
+                    remedy="correct or remove the sample",
                 )
 
         collate = self._collate_fn or default_collate
@@ -236,8 +237,8 @@ class _SeededBatches:
             if other is None or self._collate_fn is not None:
                 raise
             return UnevenSamplesError(
-                f"the samples {indices[0]} and {other} have different shapes, so they can't form a batch; give them "
-                "one shape, use Stored(dataset, collate_fn=...), or set training.batch_size = 1"
+                f"the samples {indices[0]} and {other} have different shapes, so they can't form a batch",
+                remedy="give them one shape, use Stored(dataset, collate_fn=...), or set training.batch_size = 1",
             )
 
         if not isinstance(batch, tuple | list):

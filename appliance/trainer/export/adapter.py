@@ -26,8 +26,9 @@ def export_adapter(task: Task, network: Network) -> tuple[dict[str, Any], bytes]
             adapters += [(module, name) for name in module.peft_config]
     if peft is None or len(adapters) != 1:
         raise OperatorError(
-            f"the network of the task {task.name} has {len(adapters)} adapters from peft.get_peft_model, and "
-            "--format peft needs one; use --format safetensors"
+            f"the network of the task {task.name} has {len(adapters)} adapters from peft.get_peft_model, and --format "
+            "peft needs one",
+            remedy="use --format safetensors",
         )
     model, adapter = adapters[0]
 
@@ -53,8 +54,8 @@ def export_adapter(task: Task, network: Network) -> tuple[dict[str, Any], bytes]
             saved[name.removeprefix(prefix)] = expected[name]
     if lost := find_unrestored():
         raise OperatorError(
-            f"an adapter can't hold the trained tensor {lost[0]}; make its layer part of the PEFT model "
-            "(modules_to_save), or use --format safetensors"
+            f"an adapter can't hold the trained tensor {lost[0]}",
+            remedy="make its layer part of the PEFT model (modules_to_save), or use --format safetensors",
         )
 
     config = model.peft_config[adapter].to_dict()

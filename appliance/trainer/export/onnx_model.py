@@ -39,7 +39,9 @@ def require_onnx() -> None:
         if importlib.util.find_spec(package) is None:
             raise OperatorError(f"--format onnx needs {package}, which is not installed; {install_advice(*_LIBRARIES)}")
     if torch.__version__ < _MIN_TORCH:
-        raise OperatorError(f"--format onnx needs PyTorch {_MIN_TORCH} or later; upgrade it, or use --format torch")
+        raise OperatorError(
+            f"--format onnx needs PyTorch {_MIN_TORCH} or later", remedy="upgrade it, or use --format torch"
+        )
 
 
 def export_onnx(task: Task, predictor: nn.Module, metadata: Mapping[str, str]) -> bytes:

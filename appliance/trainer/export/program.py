@@ -137,14 +137,16 @@ def load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerSto
     network = Network(task, seed)
     if network.local_names and layer_store is None:
         raise OperatorError(
-            f"the task {task.name} has local_layers, which the global model lacks; add --own to include this site's"
+            f"the task {task.name} has local_layers, which the global model lacks",
+            remedy="add --own to include this site's",
         )
 
     layers = LocalLayerState(network, layer_store)
     layers.load(model)
     if not layers.belong_to_model:
         raise OperatorError(
-            "this site has no trained local layers for this version; export a recent version that it has evaluated"
+            "this site has no trained local layers for this version",
+            remedy="export a recent version that it has evaluated",
         )
 
     network.load(model)

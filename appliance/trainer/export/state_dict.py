@@ -53,8 +53,8 @@ def complete_state_dict(
     for name, value in added.items():
         if not isinstance(value, Tensor) or value.layout is not torch.strided:
             raise OperatorError(
-                f"safetensors can't store {name}, which is not a dense tensor; export without --complete and --own, "
-                "and load the file with strict=False"
+                f"safetensors can't store {name}, which is not a dense tensor",
+                remedy="export without --complete and --own, and load the file with strict=False",
             )
     check_no_data_leak(task, added)
 

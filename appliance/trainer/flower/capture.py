@@ -49,7 +49,9 @@ def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
     first_run = runs[0]
     rounds = _rounds_with_results(first_run)
     if not rounds:
-        raise OperatorError("the ServerApp never sends an aggregated model, so its strategy is unknown; run two rounds")
+        raise OperatorError(
+            "the ServerApp never sends an aggregated model, so its strategy is unknown", remedy="run two rounds"
+        )
 
     # An attempt in which the ServerApp has failed may be the only one with updates large enough to be clipped.
     attempts = list(runs)
@@ -174,14 +176,15 @@ def common_messages(runs: Sequence[Recording], sites: int, accepted: Collection[
     second_steps = [set(messages) for messages in second_rounds]
     if first_steps != second_steps:
         raise OperatorError(
-            "the ServerApp's rounds depend on the results; remove its early stopping, and set rounds.patience"
+            "the ServerApp's rounds depend on the results", remedy="remove its early stopping, and set rounds.patience"
         )
 
     training_rounds = first_run["rounds"][1:] + second_run["rounds"][1:]
     fewest = min(round_["recipients"]["train"] for round_ in training_rounds)
     if fewest < sites and ALL_SITES not in accepted:
         raise OperatorError(
-            f"the app samples clients, {fewest} of {sites} in a round; to train at all sites, add --accept {ALL_SITES}"
+            f"the app samples clients, {fewest} of {sites} in a round",
+            remedy=f"to train at all sites, add --accept {ALL_SITES}",
         )
 
     causes = {}

@@ -73,7 +73,9 @@ class FlowerSite:
         rounds = len(self._plan["rounds"]) - 1
         last = work.study["rounds"]["last"]
         if last is None or last > rounds:
-            raise OperatorError(f"rounds.last: must be at most {rounds}, as in the app; see study new --run-config")
+            raise OperatorError(
+                f"rounds.last: must be at most {rounds}, as in the app", remedy="see study new --run-config"
+            )
 
         directory = self._scratch / "initial"  # it gets the dataset's links, which may be named like our files
         directory.mkdir(exist_ok=True)

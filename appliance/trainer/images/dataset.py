@@ -201,7 +201,7 @@ def load_datasets(
     In private training an unusable image gives only a warning, because an error would reveal the image.
     """
     if data.path is None:
-        raise OperatorError('data: path is missing; set source = "images", and path to the directory')
+        raise OperatorError("data: path is missing", remedy='set source = "images", and path to the directory')
 
     is_private = mode is not ReadMode.INFERRED
     query = LabelQuery(classes=options.classes, label=options.label or None, group=options.group, is_private=is_private)

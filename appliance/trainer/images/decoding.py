@@ -86,8 +86,8 @@ def _decode(
         raise ImageError(_OVERSIZED)
     if not headers.is_supported(image):
         raise ImageError(
-            "has a TIFF encoding that can't be read reliably; convert it to PNG, or to little-endian TIFF without "
-            "separate planes"
+            "has a TIFF encoding that can't be read reliably",
+            remedy="convert it to PNG, or to little-endian TIFF without separate planes",
         )
 
     # A transposed image no longer has its header.
@@ -151,7 +151,7 @@ def _scale(values: NDArray[np.float32], bit_depth: BitDepth, *, is_float: bool) 
     low = float(values.min())
     high = float(values.max())
     if not np.isfinite([low, high]).all():
-        raise ImageError("has NaN or infinite pixels; replace or remove it")
+        raise ImageError("has NaN or infinite pixels", remedy="replace or remove it")
 
     if bit_depth == "min-max":
         span = high - low if high > low else 1

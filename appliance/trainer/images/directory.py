@@ -116,9 +116,9 @@ def _validate_class_directories(root: Path, nested_files: list[str], loose_files
     parents = sorted({_top_directory(name) for name in nested_files})
     if parents and all(SPLIT_NAME.fullmatch(parent) for parent in parents):
         raise DataError(
-            f"{root}: {format_examples(parents)} are splits, not classes; give the directory of the "
-            "training set, and set held_out in node.toml to that of the validation set. If a table has the classes, "
-            "give it (labels in node.toml, or --labels)"
+            f"{root}: {format_examples(parents)} are splits, not classes",
+            remedy="give the directory of the training set, and set held_out in node.toml to that of the validation "
+            "set. If a table has the classes, give it (labels in node.toml, or --labels)",
         )
 
 

@@ -146,7 +146,7 @@ class LabelTable:
         text = as_text(self._columns[index])
         if text is None:
             header = format_examples([self._headers[index]])
-            raise DataError(f"{self._path}: {header} is nested or binary; export it as text")
+            raise DataError(f"{self._path}: {header} is nested or binary", remedy="export it as text")
         return [cell.strip() for cell in text.fill_null("").to_pylist()]
 
     def _read_classes(self) -> tuple[list[frozenset[str]], str]:

@@ -99,7 +99,7 @@ def find_group(root: Path, file: str, pattern: str) -> str:
 
     if not group:
         raise DataError(
-            f"{root}: task.options.group finds no patient in {format_examples([file])}; "
-            "rename the file, or name the patients' column of a table of labels (columns.group in node.toml)"
+            f"{root}: task.options.group finds no patient in {format_examples([file])}",
+            remedy="rename the file, or name the patients' column of a table of labels (columns.group in node.toml)",
         )
     return group

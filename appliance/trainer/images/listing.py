@@ -126,7 +126,9 @@ def _list_table(root: Path, path: Path, data: Data, query: LabelQuery) -> Listin
     if not rows_by_file:
         listing.require_valid()
         examples = format_examples(sorted(listing.missing)) or "it has no rows"
-        raise DataError(f"{path} names no file in {root} ({examples}); check the directory, and the column file")
+        raise DataError(
+            f"{path} names no file in {root} ({examples})", remedy="check the directory, and the column file"
+        )
 
     listing.unlisted = [file for file in files if file not in rows_by_file and has_image_suffix(file)]
     _add_images(listing, rows_by_file)

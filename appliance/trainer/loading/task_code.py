@@ -47,7 +47,7 @@ def resolve_factory(name: str) -> str:
     """Return a task's factory as ``module:attribute``. Raises OperatorError if there is no such task."""
     if name == SCRIPT_TASK:
         raise OperatorError(
-            "task.name: this study needs your own training script; run it, and the node with --no-trainer"
+            "task.name: this study needs your own training script", remedy="run it, and the node with --no-trainer"
         )
     if name in BUILT_IN:
         return BUILT_IN[name]
@@ -59,8 +59,9 @@ def resolve_factory(name: str) -> str:
     installed = importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names
     available = ", ".join(sorted({*BUILT_IN, *installed}))
     raise OperatorError(
-        f"task.name: there is no task {name}; use one of {available}, or MODULE:FACTORY; the built-in "
-        f'analysis is {STATISTICS_TASK}, with kind = "analysis"'
+        f"task.name: there is no task {name}",
+        remedy=f"use one of {available}, or MODULE:FACTORY; the built-in analysis is {STATISTICS_TASK}, with kind = "
+        '"analysis"',
     )
 
 
@@ -100,8 +101,8 @@ def _read_sources(name: str, code_dir: Path | None) -> tuple[Path, dict[Path, by
     except PermissionError as error:
         importlib.invalidate_caches()  # a change of permissions does not refresh the cached directory listing
         raise OperatorError(
-            f"task.name: the trainer's user may not read {error.filename}; give it read access, and search access to "
-            "the directories above (umask 077 grants neither)"
+            f"task.name: the trainer's user may not read {error.filename}",
+            remedy="give it read access, and search access to the directories above (umask 077 grants neither)",
         ) from None
 
 
@@ -156,7 +157,8 @@ def find_requirement_errors(task: TaskSettings, code_dir: Path | None) -> Iterat
     """Yield an error for each of the study's requirements that this site does not meet."""
     if task.kind == "analysis" and task.name in {*BUILT_IN, SCRIPT_TASK}:
         yield OperatorError(
-            f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS_TASK}"'
+            f"task.name: {task.name} trains a model",
+            remedy=f'remove task.kind, or use the analysis "{STATISTICS_TASK}"',
         )
         return
 
@@ -282,7 +284,9 @@ def _require_unshadowed_helpers(code_dir: Path, imports: set[str]) -> None:
     """Raise OperatorError if another module takes precedence over an imported module of ``code_dir``."""
     for path in sorted(code_dir.iterdir()):
         if os.access(path, os.R_OK) and is_shadowed(path, code_dir, imports):
-            raise OperatorError(f"task.code: Python would import another module instead of {path}; rename that file")
+            raise OperatorError(
+                f"task.code: Python would import another module instead of {path}", remedy="rename that file"
+            )
 
 
 def _require_pinned_helpers(task: TaskSettings, imports: set[str]) -> None:
@@ -294,7 +298,9 @@ def _require_pinned_helpers(task: TaskSettings, imports: set[str]) -> None:
         if not is_helper_module or module not in imported:
             continue
         if _module_digest(module) != digest:
-            raise OperatorError(f"task.files: Python would import another module instead of {name}; rename that file")
+            raise OperatorError(
+                f"task.files: Python would import another module instead of {name}", remedy="rename that file"
+            )
 
 
 def _module_digest(module: str) -> Digest | None:

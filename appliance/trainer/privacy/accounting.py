@@ -143,8 +143,8 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
     while excess_epsilon(high) > 0:
         if high > max_noise:
             raise OperatorError(
-                f"no noise can be calibrated for epsilon {epsilon:g} at delta {study.privacy.delta:g}; raise "
-                "privacy.delta or privacy.epsilon"
+                f"no noise can be calibrated for epsilon {epsilon:g} at delta {study.privacy.delta:g}",
+                remedy="raise privacy.delta or privacy.epsilon",
             )
         high *= 2
     while high > min_noise and excess_epsilon(high / 2) <= 0:

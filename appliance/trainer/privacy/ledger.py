@@ -237,7 +237,8 @@ class Ledger:
             if self._restore.is_outdated(data):
                 raise PrivacyError(
                     f"the privacy ledger of the data {data} was restored from a backup, and may lack what was spent "
-                    f"since; run {RECONCILE_COMMAND}"
+                    "since",
+                    remedy=f"run {RECONCILE_COMMAND}",
                 )
 
         if study.digest in self._restore.exhausted.get(self._data, {}):
@@ -448,7 +449,8 @@ class PrivacyAccount:
             outcome = "trained or interrupted" if self._study.is_private_script else "trained"
             raise PrivacyError(
                 f"the study {self._study.name} has spent its privacy budget here: all {self.plan.rounds} rounds are "
-                f"{outcome}; to continue, start another study"
+                f"{outcome}",
+                remedy="to continue, start another study",
             )
         if violation := self._ledger.limit_violation(self._study.digest, entry):
             raise PrivacyError(violation)

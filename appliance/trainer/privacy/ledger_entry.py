@@ -117,7 +117,9 @@ def read_entries(path: Path) -> dict[Digest, LedgerEntry]:
         return msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         # Starting a new ledger would lose track of the budget already spent.
-        raise StateError(f"{path} is damaged ({error}); restore it from a backup: p2pfl-node restore FILE") from None
+        raise StateError(
+            f"{path} is damaged ({error})", remedy="restore it from a backup: p2pfl-node restore FILE"
+        ) from None
 
 
 def encode_entries(entries: dict[Digest, LedgerEntry]) -> bytes:

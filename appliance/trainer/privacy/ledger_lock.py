@@ -28,7 +28,9 @@ def lock_ledgers(directory: Path) -> Iterator[None]:
         deadline = time.monotonic() + TIMEOUT_S
         while not _try_lock(descriptor, directory):
             if time.monotonic() > deadline:
-                raise StateError(f"another process has locked {directory} for {TIMEOUT_S:g} s; restart the trainer")
+                raise StateError(
+                    f"another process has locked {directory} for {TIMEOUT_S:g} s", remedy="restart the trainer"
+                )
             time.sleep(_RETRY_S)
 
         stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)  # a forked child would keep the lock

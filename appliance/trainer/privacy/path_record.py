@@ -35,7 +35,8 @@ def read_paths(directory: Path) -> PathRecord:
         return msgspec.convert(json.loads(content), PathRecord)  # unlike msgspec, json keeps names that are not UTF-8
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise StateError(
-            f"{path} is damaged ({error}); move it away, and configure each renamed dataset under its old name too"
+            f"{path} is damaged ({error})",
+            remedy="move it away, and configure each renamed dataset under its old name too",
         ) from None
 
 

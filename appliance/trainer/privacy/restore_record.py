@@ -54,7 +54,9 @@ def read_record(directory: Path) -> RestoreRecord:
     try:
         return msgspec.json.decode(content, type=RestoreRecord)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise StateError(f"{directory / RECORD_NAME} is damaged ({error}); run p2pfl-node restore FILE") from None
+        raise StateError(
+            f"{directory / RECORD_NAME} is damaged ({error})", remedy="run p2pfl-node restore FILE"
+        ) from None
 
 
 def write_record(directory: Path, record: RestoreRecord) -> None:

@@ -108,8 +108,9 @@ class IsolatedPlugin:
         """As an import hook: raise for a module of the code directory or of the plug-in that no hash covers."""
         if not self._task.bundle and self._is_unpinned(name, path):
             raise UnpinnedImportError(
-                f"the analysis imports {name}, which task.code does not cover; put the analysis and its helpers into "
-                "one package, without linked directories, or pin the file in task.files"
+                f"the analysis imports {name}, which task.code does not cover",
+                remedy="put the analysis and its helpers into one package, without linked directories, or pin the "
+                "file in task.files",
             )
 
     def _is_unpinned(self, name: str, path: Sequence[str] | None) -> bool:

@@ -51,8 +51,8 @@ def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERS
         signature.bind("rows", "options")
     except TypeError:
         raise OperatorError(
-            f"task.name: {task.name} is not an analysis, which takes (rows, options); to train with it, remove "
-            "task.kind"
+            f"task.name: {task.name} is not an analysis, which takes (rows, options)",
+            remedy="to train with it, remove task.kind",
         ) from None
     return analysis
 

@@ -187,8 +187,8 @@ class AnalysisSession:
 
         if order.task not in ("", self.fingerprint):
             raise OperatorError(
-                f"the study {name} uses {order.task}, but this site has {self.fingerprint}; install the same release "
-                "at all sites"
+                f"the study {name} uses {order.task}, but this site has {self.fingerprint}",
+                remedy="install the same release at all sites",
             )
         self._require_reviewed_sums()
 
@@ -234,8 +234,8 @@ class AnalysisSession:
             return None
         raise OperatorError(
             f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
-            f"{self._record_path} is missing, damaged or too old; put it back if you have a newer copy, "
-            "or stop the study. Repeat it only if the rows are unchanged"
+            f"{self._record_path} is missing, damaged or too old",
+            remedy="put it back if you have a newer copy, or stop the study. Repeat it only if the rows are unchanged",
         )
 
     def _require_same_rows(self, record: _RowsRecord, rows: "TableRows") -> None:

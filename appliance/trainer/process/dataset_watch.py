@@ -159,8 +159,8 @@ class DatasetWatch:
 
             if not is_intact:
                 raise ChangedDuringReadError(
-                    f"the data {self._name} changed while it was read; export it under another name and rename it, "
-                    "and let no task write to it"
+                    f"the data {self._name} changed while it was read",
+                    remedy="export it under another name and rename it, and let no task write to it",
                 )
 
 

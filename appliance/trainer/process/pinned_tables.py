@@ -44,5 +44,5 @@ def _pin(path: Path, snapshot: FileSnapshot) -> Iterator[Path]:
             inode, size, modified_ns, _ = snapshot.files[str(path)]  # a replacement alters the change time
             if (status.st_ino, status.st_size, status.st_mtime_ns) != (inode, size, modified_ns):
                 raise ChangedDuringReadError(
-                    f"{path} changed while it was read; export it under another name and rename it"
+                    f"{path} changed while it was read", remedy="export it under another name and rename it"
                 )

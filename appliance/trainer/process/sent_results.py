@@ -74,8 +74,9 @@ class SentResults:
         name = order.study.name
         raise OperatorError(
             f"the data {order.study.task.data} has changed since this site sent a result for the same model, and a "
-            f"second result would reveal the changed rows; restore the data for this round, or run p2pfl-node study "
-            f'stop {name} and start a study with initial = "study:{name}"'
+            "second result would reveal the changed rows",
+            remedy=f"restore the data for this round, or run p2pfl-node study stop {name} and start a study with "
+            f'initial = "study:{name}"',
         )
 
     def has_result(self, order: WorkOrder) -> bool:

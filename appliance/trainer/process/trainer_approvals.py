@@ -155,6 +155,6 @@ class TrainerApprovals:
 def _not_covered(study: Study, reason: str) -> OperatorError:
     name = study.name
     return OperatorError(
-        f"this site has not approved the study {name}, even as a variant ({reason}); review it "
-        f"(p2pfl-node study show {name}), then p2pfl-node study approve {name}"
+        f"this site has not approved the study {name}, even as a variant ({reason})",
+        remedy=f"review it (p2pfl-node study show {name}), then p2pfl-node study approve {name}",
     )

@@ -107,4 +107,6 @@ def _remove_empty_directories(path: Path) -> None:
 
 
 def _conflict(name: str, path: Path) -> OperatorError:
-    return OperatorError(f"the dataset's link {name} would replace {path}, which the study's code wrote; move it away")
+    return OperatorError(
+        f"the dataset's link {name} would replace {path}, which the study's code wrote", remedy="move it away"
+    )

@@ -73,7 +73,7 @@ class TableRows:
         if data.path is None or data.source == "mnist":
             raise OperatorError(f'an analysis needs a table, not {data.source}: set source = "table" and a path')
         if data.alpha is not None:
-            raise OperatorError("alpha partitions data by its label, and an analysis has none; remove alpha")
+            raise OperatorError("alpha partitions data by its label, and an analysis has none", remedy="remove alpha")
 
         self.site = ""
         self._labels = labels or {}
@@ -83,7 +83,9 @@ class TableRows:
         self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
         digests = {table.digest for table in self._tables}
         if len(digests) < len(self._tables):
-            raise OperatorError(f"{data.held_out} equals {data.path}, so each row would count twice; remove held_out")
+            raise OperatorError(
+                f"{data.held_out} equals {data.path}, so each row would count twice", remedy="remove held_out"
+            )
 
         for table in self._tables:
             table.file.warnings += copy_warnings(table)

@@ -87,7 +87,9 @@ def _fit(
     except ImportError:
         raise OperatorError(f"trees need LightGBM, which is not installed; {install_advice('lightgbm')}") from None
     except OSError as error:  # libgomp, a system library, is missing
-        raise OperatorError(f"LightGBM can't be loaded ({error}); install the system package libgomp") from None
+        raise OperatorError(
+            f"LightGBM can't be loaded ({error})", remedy="install the system package libgomp"
+        ) from None
 
     width = task.training.features.shape[1]
     targets = task.training.targets.numpy()

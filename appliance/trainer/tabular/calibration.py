@@ -87,7 +87,9 @@ def match_calibration(model: bytes, layout: ModelLayout) -> bytes:
     has_factor = _has_calibration(read_network_layout(model))
     needs_factor = _has_calibration(layout)
     if has_factor and not needs_factor:
-        raise OperatorError("initial: its prediction interval is calibrated; set task.options.calibrate = true")
+        raise OperatorError(
+            "initial: its prediction interval is calibrated", remedy="set task.options.calibrate = true"
+        )
 
     if needs_factor and not has_factor:
         neutral = IntervalCalibration().running_mean.numpy()

@@ -52,8 +52,8 @@ def require_logits(outputs: Nested) -> Tensor:
         fields = ", ".join(map(str, outputs))
         returned += f" with {fields}"
     raise OperatorError(
-        f"the network returns {returned}, but no logits; add a classification head, or "
-        "set classes = 0 and override Task.loss"
+        f"the network returns {returned}, but no logits",
+        remedy="add a classification head, or set classes = 0 and override Task.loss",
     )
 
 
@@ -95,7 +95,8 @@ def _validate_probabilities(targets: Tensor, *, has_classes: bool) -> None:
     if may_have_classes_last and not _sums_to_one(targets, axis=1):
         raise OperatorError(
             f"the targets of shape {tuple(targets.shape)} have the classes last, but the default loss needs class "
-            "probabilities in dimension 1; use class indices, or override Task.loss"
+            "probabilities in dimension 1",
+            remedy="use class indices, or override Task.loss",
         )
 
     if has_classes or not targets.is_floating_point():

@@ -71,8 +71,8 @@ class LocalLayerState:
         stored_shapes = {name: tensor.shape for name, tensor in stored.items()}
         if stored_shapes != current_shapes:
             raise OperatorError(
-                "the local layers that this site has trained for this model don't match the task's network; use the "
-                "task and the local_layers of the study that trained the model"
+                "the local layers that this site has trained for this model don't match the task's network",
+                remedy="use the task and the local_layers of the study that trained the model",
             )
 
         self._network.load_local_tensors(stored)

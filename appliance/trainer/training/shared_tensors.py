@@ -166,8 +166,8 @@ class Network:
         for entry, (name, tensor) in zip(self.layout, tensors.items(), strict=True):
             if tensor.shape != entry.shape:
                 raise OperatorError(
-                    f"the network's tensor {name} has changed its shape from {entry.shape} to {tuple(tensor.shape)}; "
-                    "create it with its final shape, or register a cache with persistent=False"
+                    f"the network's tensor {name} has changed its shape from {entry.shape} to {tuple(tensor.shape)}",
+                    remedy="create it with its final shape, or register a cache with persistent=False",
                 )
             if not tensor.is_floating_point():
                 raise OperatorError(
@@ -311,8 +311,8 @@ def _initialize_lazy_modules(
 
     if name := _find_uninitialized(module):
         raise OperatorError(
-            f"the task {task.name}: its lazy tensor {name} is unused in evaluation mode, so its shape is unknown; "
-            "create that layer with explicit sizes"
+            f"the task {task.name}: its lazy tensor {name} is unused in evaluation mode, so its shape is unknown",
+            remedy="create that layer with explicit sizes",
         )
 
 

@@ -133,7 +133,9 @@ class TreeTrainer(Trainer):
         max_rounds = (forest.max_trees - used_trees) // TREES_PER_ROUND
         planned_rounds = self.study.rounds.last or 0
         if planned_rounds > max_rounds:
-            raise OperatorError(f"rounds.last: this model has room for the trees of {max_rounds} rounds; lower it")
+            raise OperatorError(
+                f"rounds.last: this model has room for the trees of {max_rounds} rounds", remedy="lower it"
+            )
         return serialize_arrays(forest.to_arrays(), schema.to_metadata())
 
     def _parse_initial_model(self, given: bytes, schema: Schema) -> Forest:
@@ -146,14 +148,17 @@ class TreeTrainer(Trainer):
             forest = load_model(self.options, given).forest
             if violation := find_violation(forest, self.options.monotone, self.options.numbers):
                 raise OperatorError(
-                    f"initial: its trees are not {violation}, and later trees can't change them; name a model that "
-                    "was trained with this constraint, or remove initial or task.options.trees.monotone"
+                    f"initial: its trees are not {violation}, and later trees can't change them",
+                    remedy="name a model that was trained with this constraint, or remove initial or "
+                    "task.options.trees.monotone",
                 )
 
             # This study's sites may have other category values, so the next round must count them again.
             return dataclasses.replace(forest, binned_rows=0.0)
         except RemoteError as error:
-            raise OperatorError(f"initial: {error.reason}; name a study with trees, or remove the key") from None
+            raise OperatorError(
+                f"initial: {error.reason}", remedy="name a study with trees, or remove the key"
+            ) from None
 
     def train(
         self, base: bytes, *, stop: Event, heartbeat: HeartbeatCallback | None = None, **_: object
