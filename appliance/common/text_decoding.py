@@ -1,12 +1,14 @@
 """Detects the encoding of a user's text file, with chardet."""
 
 import codecs
+import re
 from typing import NamedTuple
 
 _UNICODE_ENCODINGS = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")
-_CODE_PAGES = ("cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp932", "cp949", "gb18030")
-"""The common code pages of Windows. A table has too few words to choose among all encodings. In particular, chardet
-would take many Western tables for cp1250, so a Central European table must declare that."""
+_WESTERN_ENCODINGS = ("cp1252",)
+"""A table has too few words to tell the Latin code pages apart, so the others must be declared."""
+_NON_LATIN_ENCODINGS = ("cp1251", "cp1253", "cp1255", "cp1256", "cp932", "cp949", "gb18030")
+_NON_LATIN_WORD = re.compile(rb"[\x80-\xff]{4}")
 _STATEFUL_ENCODINGS = ("iso2022", "hz", "utf-7")
 """In these, one row can change how the following rows are read."""
 
@@ -27,10 +29,14 @@ def detect_encoding(content: bytes) -> str | None:
     """Return Python's name of the encoding of a text, whose end may be cut off; None if no encoding fits."""
     import chardet  # noqa: PLC0415 - most commands read no such file
 
+    candidates = [*_UNICODE_ENCODINGS, *_WESTERN_ENCODINGS]
+    if _NON_LATIN_WORD.search(content):  # chardet would take a table of numbers with a single é or € for Cyrillic
+        candidates += _NON_LATIN_ENCODINGS
+
     result = chardet.detect(
         content,
         max_bytes=len(content) + 1,
-        include_encodings=_UNICODE_ENCODINGS + _CODE_PAGES,
+        include_encodings=candidates,
         no_match_encoding=None,
         prefer_superset=False,
         compat_names=False,

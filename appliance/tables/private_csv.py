@@ -46,6 +46,7 @@ class PrivateCsvFile(CsvFile):
         first_line, *_ = re.split(rb"[\r\n]", stream.head())
         self.encoding = TextEncoding.of_sample(first_line, declared_encoding, self.path)
         self.warnings += self.encoding.warnings
+        self.origin = self.encoding.origin
         self._encoding_problem = f"is not {self.encoding.name}; {ENCODING_REMEDY}"
 
         self._line_numbers = array("q")

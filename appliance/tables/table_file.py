@@ -33,7 +33,7 @@ class TableFile(ABC):
         default_decimal: the decimal mark to assume if the values are ambiguous; empty if there is no default.
         decimal_mark: the decimal mark that the file appears to use.
         has_only_data: whether every row counts, even if it is empty or looks like a total.
-        origin: a sentence that says which part of the file is read, if it has several.
+        origin: a sentence that says which part of the file is read, if it has several, or which encoding was guessed.
         unit: the word for a position in messages, "row" or "line".
         warnings: what was left out or assumed so far.
         invalid_lines: the malformed lines that were left out, by reason, if each row is read on its own.

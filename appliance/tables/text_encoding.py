@@ -50,6 +50,11 @@ class TextEncoding(NamedTuple):
         return self.name in ("utf-8", "utf-8-sig")
 
     @property
+    def origin(self) -> str:
+        """A sentence for errors that names a guessed encoding; empty for any other."""
+        return f"The file's encoding is guessed to be {self.name}" if self.is_guessed else ""
+
+    @property
     def warnings(self) -> list[str]:
         """A warning that names a guessed encoding; empty for any other."""
         if not self.is_guessed:

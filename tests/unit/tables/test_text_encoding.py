@@ -63,6 +63,21 @@ def test_guessed_encoding_is_named_in_a_warning(path, town, encoding):
     assert [encoding in warning for warning in file.warnings] == [True]
 
 
+@pytest.mark.parametrize(("name", "cell"), [("Âge", "1"), ("Größe", "1"), ("a", "5 €"), ("a", "£5"), ("a", "Sí")])
+def test_western_table_of_numbers_is_read_as_western(path, name, cell):
+    rows = [f"{row * 7919},{cell},{row * 104729},-{row},0,0" for row in range(300)]
+    path.write_bytes("\r\n".join([f"income,{name},b,c,d,e", *rows]).encode("cp1252"))
+    file, cells = read(path)
+    assert (file.names[1], cells[0]) == (name, cell)
+
+
+@pytest.mark.parametrize("column", ["town", "absent"])
+def test_error_names_a_guessed_encoding(path, column):
+    path.write_bytes(f"{HEADER}1,Genève\n".encode("cp1252"))
+    with pytest.raises(OperatorError, match="cp1252"):
+        Table(path, [column])
+
+
 @pytest.mark.parametrize("is_private", [False, True])
 @pytest.mark.parametrize(("town", "encoding"), [("Łódź", "windows-1250"), ("Málaga", "cp850"), ("東京", "shift_jis")])
 def test_declared_encoding_is_used_without_a_warning(path, town, encoding, is_private):
