@@ -358,10 +358,10 @@ def check_private_script_continues_within_its_budget(cluster: Consortium, stored
 
 
 def check_sweep_approves_a_variant(cluster: Consortium) -> None:
-    """The tables of node0 and node2 have changed, so only the approval of node1, which asks, is tested."""
+    """The tables of node0 and node2 have changed, which has ended their approvals."""
     with contextlib.chdir(cluster.folder):
         cluster.call("study", "new", "swept", "--from", "personal.toml", "--yes", "--", "--lr", "0.2")
-        cluster.call("study", "start", "swept.toml", node="node0")
+        cluster.call("study", "propose", "swept.toml")
     until(lambda: "node1" in study_view(cluster, "swept")["variant_sites"], "node1 approves", within_s=60)
 
 
