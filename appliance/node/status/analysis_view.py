@@ -60,7 +60,7 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
         phase = state.state
         problems = tuple(pause_problems(state, table.ANALYSIS_PAUSED))
         wait = _Wait(phrase=f"{phase}: {state.state_reason}", problems=problems)
-    elif core.studies.awaits_upgrade:
+    elif context.is_upgrade_blocked:
         wait = _Wait(UPGRADE_PHRASE)
     elif needed > len(names):
         wait = _Wait(f"waiting for more sites: it needs {needed}, but the cluster has {len(names)}")

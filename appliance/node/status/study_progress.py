@@ -35,6 +35,7 @@ class StudyContext(NamedTuple):
         sites: each member's state in the round of the current study.
         queue: the approved open studies that wait for their turn to train, in the scheduler's order.
         conflicts: what prevents turns with the studies in ``queue``.
+        is_upgrade_blocked: whether the studies wait for an upgrade that the leader can't commit by itself yet.
     """
 
     core: NodeCore
@@ -47,6 +48,7 @@ class StudyContext(NamedTuple):
     stalls: Mapping[StudyName, StallView]
     slow_rounds: Mapping[StudyName, SlowRoundView | None]
     voter_history: VoterHistory | None
+    is_upgrade_blocked: bool
 
 
 def base_view(
