@@ -79,6 +79,8 @@ def publish(
         click.echo(wrap(escape_unprintable(f"The identifier is {draft.person}.")))
     for note in _notes(draft, choices):
         click.echo(wrap(escape_unprintable(note)))
+    for warning in draft.warnings:
+        click.echo(format_warning(warning), err=True)
     if source.id is UNSET:
         candidates = [draft.person, *draft.candidates] if draft.person else draft.candidates
         click.echo(format_warning(escape_unprintable(undeclared_id_warning(name, candidates))), err=True)

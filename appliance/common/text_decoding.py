@@ -4,6 +4,9 @@ import codecs
 import re
 from typing import NamedTuple
 
+from appliance.common.errors import MissingPackageError
+
+_CHARDET_RELEASE = 7
 _UNICODE_ENCODINGS = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")
 _WESTERN_ENCODINGS = ("cp1252",)
 """A table has too few words to tell the Latin code pages apart, so the others must be declared."""
@@ -28,6 +31,12 @@ class DecodedText(NamedTuple):
 def detect_encoding(content: bytes) -> str | None:
     """Return Python's name of the encoding of a text, whose end may be cut off; None if no encoding fits."""
     import chardet  # noqa: PLC0415 - most commands read no such file
+
+    if int(chardet.__version__.partition(".")[0]) < _CHARDET_RELEASE:  # a study's packages may replace ours
+        raise MissingPackageError(
+            f"reading a CSV file needs chardet {_CHARDET_RELEASE}, but this Python has {chardet.__version__}",
+            remedy="upgrade it, or remove it from the study's packages",
+        )
 
     candidates = [*_UNICODE_ENCODINGS, *_WESTERN_ENCODINGS]
     if _NON_LATIN_WORD.search(content):  # chardet would take a table of numbers with a single é or € for Cyrillic

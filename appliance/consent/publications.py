@@ -46,6 +46,7 @@ class DescriptionDraft(Struct, frozen=True, kw_only=True):
         unusable: the columns that are left out for their name or their format.
         few_persons: for each of ``persons``, the columns in which it has kept a value with enough rows unlisted.
         like_identifiers: the columns with a frequent value that is left out because it looks like an identifier.
+        warnings: what was assumed in reading the file.
     """
 
     description: DataDescription
@@ -56,6 +57,7 @@ class DescriptionDraft(Struct, frozen=True, kw_only=True):
     unusable: list[str]
     few_persons: dict[str, list[str]]
     like_identifiers: list[str]
+    warnings: list[str]
 
 
 class Publication(Struct, frozen=True, kw_only=True):

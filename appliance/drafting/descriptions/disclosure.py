@@ -138,6 +138,7 @@ def describe_table(
         unusable=[*unusable, *table.unreadable],
         few_persons=omissions.by_key,
         like_identifiers=omissions.by_shape,
+        warnings=[str(text) for text in table.file.encoding.warnings],
     )
 
 

@@ -27,7 +27,8 @@ class _ExportMetadata(msgspec.Struct):
 def read_features(model: str | Path, table: Any, config: str | Path | None = None) -> Array:
     """Return a table's rows as the inputs of an exported tabular model, float32 [rows, features].
 
-    The rows outside the study's cohort are included, with a ``UserWarning``. Invalid values cause one too.
+    The rows outside the study's cohort are included, with a ``UserWarning``. Invalid values and a guessed encoding
+    cause one too.
     See docs/guides/boosted-trees.md#use-the-model.
 
     Args:
@@ -59,9 +60,10 @@ def read_features(model: str | Path, table: Any, config: str | Path | None = Non
 
     source = Path(table) if isinstance(table, str | os.PathLike) else FrameFile(encode_frame(table))
     rows = read_table(source, options, mapping, needs_label=False)
-    if options.expect or options.derived:  # these keys turn values into missing values
-        for text in rows.warnings:
-            warnings.warn(text, stacklevel=2)
+    may_lose_values = options.expect or options.derived  # these keys turn values into missing values
+    texts = rows.warnings if may_lose_values else rows.file.encoding.warnings
+    for text in texts:
+        warnings.warn(text, stacklevel=2)
     if outside := outside_warning(rows, options):
         warnings.warn(f"{outside}; model predict marks them", stacklevel=2)
     return feature_matrix(rows, options)

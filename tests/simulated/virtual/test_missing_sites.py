@@ -22,11 +22,15 @@ def _site_views(cluster: Cluster, name: NodeName = MISSING) -> set[SiteView]:
     return {node.status().sites[name] for other, node in cluster.up.items() if other != name}
 
 
+def _site_states(cluster: Cluster) -> set[tuple[str, str]]:
+    return {(view.state, view.reason) for view in _site_views(cluster)}
+
+
 async def _assert_missing(cluster: Cluster, reason: str) -> None:
     """Wait until the other nodes report the site as missing for this reason, in status, lineage and log."""
-    await cluster.until(lambda: _site_views(cluster) == {SiteView("missing", reason)}, within_s=30)
+    await cluster.until(lambda: _site_states(cluster) == {("missing", reason)}, within_s=30)
     await cluster.run_rounds(3, *(cluster.configs.keys() - {MISSING}))
-    assert _site_views(cluster) == {SiteView("missing", reason)}
+    assert _site_states(cluster) == {("missing", reason)}
     for name in cluster.up.keys() - {MISSING}:
         assert cluster[name].lineage()[-1].absent == {MISSING: reason}
         assert cluster.find_logs(f"4 members, 3 updates: missing {MISSING} ({reason})", name)

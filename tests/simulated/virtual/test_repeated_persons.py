@@ -68,7 +68,7 @@ async def test_study_evaluates_all_rows_and_warns_only_if_it_began_before_protoc
         rows, events = await declare_tables(cluster, dict.fromkeys(cluster.configs, in_last_period))
         earlier = trees("earlier")
         await start(cluster, "node0", replace(earlier, rounds=replace(earlier.rounds, interval_s=5.0)))
-        await cluster.until(lambda: cluster.lineage[-1].study == "earlier" and cluster.lineage[-1].judged)
+        await cluster.until(lambda: any(model.study == "earlier" and model.judged for model in cluster.lineage))
         await earlier_release.upgrade(cluster)
         assert not is_finished(cluster, "earlier")
         await start(cluster, "node0", trees("later"))

@@ -65,6 +65,11 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+def test_guessed_encoding_is_named_before_the_question(site):
+    site.data.path.write_bytes(("Âge,died\n" + "50,0\n" * 99).encode("cp1252"))
+    assert "cp1252" in site.run("publish", "visits").stderr
+
+
 def test_description_is_shown_before_the_question_and_located_with_yes(site):
     assert "f, m" in site.run("publish", "visits").stdout
     assert not site.published.datasets

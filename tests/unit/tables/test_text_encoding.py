@@ -1,11 +1,13 @@
 """CSV files in any encoding: Unicode is read exactly, and any other encoding is declared or named."""
 
+import json
 import logging
 
+import chardet
 import pyarrow as pa
 import pytest
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import MissingPackageError, OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables import text_encoding
 from appliance.tables.column_mapping import ColumnMapping
@@ -13,6 +15,7 @@ from appliance.tables.file_formats import open_table
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.trainer.loading.task_loader import load
+from appliance.trainer.tabular.exported_features import read_features
 
 HEADER = "income,town\n"
 PLAIN_ROWS = "1,Paris\n" * 40
@@ -105,6 +108,21 @@ def test_written_table_keeps_the_encoding(path, encoding):
     target = path.with_name("out.csv")
     write_table(Table(path), target, {"score": pa.array([1])})
     assert target.read_bytes() == '"income","town","score"\n"1","Genève",1\n'.encode(encoding)
+
+
+def test_read_features_names_a_guessed_encoding(path):
+    path.write_bytes(f"{HEADER}1,Genève\n".encode("cp1252"))
+    task = {"name": "tabular", "options": {"label": "income", "categories": {"town": 4}}}
+    path.with_name("m.json").write_text(json.dumps({"task": task}))
+    with pytest.warns(UserWarning, match="cp1252"):
+        read_features(path.with_name("m"), path)
+
+
+def test_chardet_that_a_study_pins_too_low_is_a_missing_package(path, monkeypatch):
+    path.write_text(HEADER + PLAIN_ROWS)
+    monkeypatch.setattr(chardet, "__version__", "5.2.0")
+    with pytest.raises(MissingPackageError):
+        read(path)
 
 
 def test_loading_a_task_logs_a_guessed_encoding_as_a_warning(path, caplog):
