@@ -214,6 +214,8 @@ class NodeApi:
         self._post_study("/v1/proposals", study, initial, bundle)
 
     def _post_study(self, path: str, study: Study, initial: Buffer | None, bundle: Bundle | None) -> None:
+        from appliance.study_setup.default_options import with_unset_options  # noqa: PLC0415 - slow to import
+
         code = None if bundle is None else bundle.encode()
         digests = {}
         if initial is not None:
@@ -223,7 +225,8 @@ class NodeApi:
 
         query = urllib.parse.urlencode(digests)
         timeout_s = LONG_TIMEOUT_S + (study.rounds.preparation_limit_s - MIN_PREPARATION_LIMIT_S)
-        self._post(f"{path}?{query}", msgspec.json.encode(study), min(timeout_s, _MAX_TIMEOUT_S), needs_trainer=True)
+        body = msgspec.json.encode(with_unset_options(study))
+        self._post(f"{path}?{query}", body, min(timeout_s, _MAX_TIMEOUT_S), needs_trainer=True)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""

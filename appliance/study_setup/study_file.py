@@ -18,6 +18,7 @@ from appliance.config.toml import convert_typed, parse_toml, read_config_text
 from appliance.protocol.settings import Delivery
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.study_validation import find_study_error, supports_secure_aggregation
+from appliance.study_setup.default_options import with_default_options, with_unset_options
 from appliance.study_setup.exported_model import to_initial_model
 from appliance.study_setup.initial_constraints import validate_exported_constraints
 from appliance.study_setup.initial_schema import with_exported_schema
@@ -27,8 +28,6 @@ from appliance.task_types.registry import task_type
 
 _INLINE_SOURCE = "the study"
 """Replaces the file name in errors about a study that was given as a mapping."""
-_UNSET_OPTION = "unset"
-"""In a study file, says that an option is absent instead of having its default, as it is in some stored studies."""
 _PICKLE_PREFIXES = (b"PK", b"\x80\x02")
 _SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
 
@@ -150,23 +149,10 @@ def parse_study(text: str, path: Path | str) -> Study:
 
 
 def _to_study(content: dict[str, object], path: Path | str) -> Study:
-    study = _with_default_options(convert_typed(content, Study, path))
+    study = with_default_options(convert_typed(content, Study, path))
     if problem := find_study_error(study):
         raise ConfigurationError(f"{path}: {problem}")
     return study
-
-
-def _with_default_options(study: Study) -> Study:
-    """Write the omitted options into a user's study, so that a later default changes no study that has started."""
-    options = dict(study.task.options)
-    for key, default in task_type(study.task).default_options(study).items():
-        if key not in options:
-            options[key] = default
-        elif options[key] == _UNSET_OPTION:
-            del options[key]
-
-    task = msgspec.structs.replace(study.task, options=options)
-    return msgspec.structs.replace(study, task=task)
 
 
 def render_study(study: Study) -> str:
@@ -179,9 +165,7 @@ def render_study(study: Study) -> str:
 
     task_without_options = msgspec.structs.replace(study.task, options={})
     parts.append(render_section("task", task_without_options, always_show=("name", "data")))
-    options = dict(study.task.options)
-    for key in task_type(study.task).default_options(study):
-        options.setdefault(key, _UNSET_OPTION)
+    options = with_unset_options(study).task.options
     if options:
         parts.append(render_nested_table("task.options", options))
 

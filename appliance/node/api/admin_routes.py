@@ -37,6 +37,7 @@ from appliance.protocol.study import Study
 from appliance.sdk.decisions import format_variants
 from appliance.sdk.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
 from appliance.sdk.views.studies import Review
+from appliance.study_setup.default_options import with_default_options
 from appliance.system.socket_auth import peer_user
 
 MAX_DOCUMENT_BYTES = 128 * 1024
@@ -132,7 +133,7 @@ async def _parse_study(request: web.Request) -> tuple[Study, Digest | None, Dige
     study: Study = _parse_body(content, Study, "a study")
     initial: Digest | None = _parse_query_value(request.query.get("initial"), Digest | None)
     bundle: Digest | None = _parse_query_value(request.query.get("bundle"), Digest | None)
-    return study, initial, bundle
+    return with_default_options(study), initial, bundle
 
 
 async def _start_study(backend: BackendSlot, request: web.Request) -> web.Response:
@@ -315,7 +316,7 @@ def _parse_query_value(text: str | None, expected_type: Any) -> Any:
     try:
         return msgspec.convert(text, expected_type)
     except msgspec.ValidationError as error:
-        raise web.HTTPBadRequest(text=f"{error}\n") from None
+        raise _bad_request(str(error)) from None
 
 
 def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
@@ -323,7 +324,11 @@ def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
     try:
         return msgspec.json.decode(content, type=expected_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise web.HTTPBadRequest(text=f"not {expected}: {error}\n") from None
+        raise _bad_request(f"not {expected}: {error}") from None
+
+
+def _bad_request(cause: str) -> web.HTTPBadRequest:
+    return web.HTTPBadRequest(text=f"{cause}\n", headers=error_headers(OperatorError(cause)))
 
 
 @contextlib.asynccontextmanager

@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import ERROR_HEADER, OperatorError, parse_error_header
 from appliance.node.api.admin_routes import MAX_DOCUMENT_BYTES
 from appliance.node.api.operator_server import operator_api
 from appliance.protocol.operator_requests import RemoveMember, Request, RollBack
@@ -168,6 +168,7 @@ async def test_post_studies_validates_study_and_uses_uploaded_initial_model(
         assert response.status == 400
     async with api.post("/v1/studies", json={"name": "loans", "rouns": {}}) as response:
         assert (response.status, await response.text()) == (400, "not a study: Object contains unknown field `rouns`\n")
+        assert "rouns" in parse_error_header(response.headers[ERROR_HEADER], "").cause
     long = msgspec.structs.replace(study, description="", initial="x" * 1000, name="l" * 63)
     options = {**study.task.options, "note": "x" * (MAX_STUDY_BYTES - 2000)}
     long = msgspec.structs.replace(long, task=msgspec.structs.replace(study.task, options=options))
@@ -177,6 +178,15 @@ async def test_post_studies_validates_study_and_uses_uploaded_initial_model(
     async with api.post("/v1/studies", data=msgspec.json.encode(study)) as response:
         assert (response.status, await response.text()) == (409, "there is a study loans already\n")
     assert len(node.started) == 3
+
+
+@pytest.mark.parametrize(("given", "stored"), [({}, {"calibrate": True}), ({"calibrate": "unset"}, {})])
+async def test_posted_study_gets_the_defaults_of_a_study_file(api, node, given, stored):
+    task = {"name": "tabular", "data": "loans", "options": {"label": "amount", **given}}
+    async with api.post("/v1/studies", json={"name": "loans", "task": task}) as response:
+        assert response.status == 204
+    [(study, _)] = node.started
+    assert study.task.options == {"label": "amount", **stored}
 
 
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda request: type(request).__name__)
