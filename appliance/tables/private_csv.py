@@ -15,8 +15,9 @@ from appliance.tables.byte_stream import ByteStream
 from appliance.tables.csv_quoting import contains_rows
 from appliance.tables.csv_reader import BLOCK_BYTES, SEPARATOR_DIRECTIVE, SEPARATORS, CsvFile, is_footer
 from appliance.tables.header_detection import SAMPLE_RECORDS, count_names, numeric_positions
+from appliance.tables.report_lines import GuessWarning
 from appliance.tables.table_file import Record, TableFile
-from appliance.tables.text_encoding import ENCODING_REMEDY, TextEncoding, open_text
+from appliance.tables.text_encoding import ENCODING_REMEDY, TextEncoding, open_text, read_sample
 
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _UNCLOSED_QUOTE = 'has a quote that is not closed at the end of its value; remove it, or double it ("")'
@@ -47,6 +48,7 @@ class PrivateCsvFile(CsvFile):
         self.encoding = TextEncoding.of_sample(first_line, declared_encoding, self.path)
         self.warnings += self.encoding.warnings
         self.origin = self.encoding.origin
+        self._warn_if_rows_are_utf8(declared_encoding)
         self._encoding_problem = f"is not {self.encoding.name}; {ENCODING_REMEDY}"
 
         self._line_numbers = array("q")
@@ -59,6 +61,18 @@ class PrivateCsvFile(CsvFile):
         first_rows = list(self.cells(sample_rows).values())
         self.likely_numeric = numeric_positions(first_rows)
         self.decimal_mark = self._guess_decimal_mark(first_rows)
+
+    def _warn_if_rows_are_utf8(self, declared_encoding: str) -> None:
+        """Only a warning, which stays at this site, may depend on the encoding of the rows."""
+        if not declared_encoding or self.encoding.is_utf8:
+            return
+        detected = TextEncoding.of_sample(read_sample(self._stream), declared_encoding, self.path)
+        if detected.is_utf8:
+            text = (
+                f"the file appears to be UTF-8, but is read as {self.encoding.name}, which garbles its letters. Remove "
+                "the dataset's encoding from node.toml, or save the file with a byte order mark"
+            )
+            self.warnings.append(GuessWarning(text))
 
     def _lines(self) -> Iterator[str]:
         """Yield the file's lines. An invalid byte spoils only its own line; see ``_is_undecodable``."""

@@ -102,6 +102,13 @@ def test_private_study_takes_no_encoding_from_the_rows(path):
     assert [*file.invalid_lines.values()] == [[3]]
 
 
+def test_private_study_warns_of_utf8_rows_under_a_declared_code_page(path):
+    path.write_bytes(f"{HEADER}1,Genève\n".encode())
+    file, towns = read(path, is_private=True, encoding="cp1252")
+    assert towns == ["GenÃ¨ve"]
+    assert ["UTF-8" in warning for warning in file.warnings] == [True]
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "cp1252"])
 def test_written_table_keeps_the_encoding(path, encoding):
     path.write_bytes(f"{HEADER}1,Genève\n".encode(encoding))
