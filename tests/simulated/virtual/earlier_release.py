@@ -12,8 +12,8 @@ from appliance.cluster.mesh.peer_streams import PeerStreams
 from appliance.cluster.mesh.stream import Hello
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation import requests
-from appliance.node.handlers import protocol_upgrade
-from appliance.protocol.versioning import PREVIOUS_VERSION, PROTOCOL_VERSION
+from appliance.node.handlers import operator_requests, protocol_upgrade
+from appliance.protocol.versioning import PREVIOUS_VERSION, PROTOCOL_VERSION, RESTORE_RULES_VERSION
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.node_process import current_process
 
@@ -52,6 +52,8 @@ class EarlierRelease:
             if not self._is_behind():
                 on_message(handler, peer, message)
 
+        if self.protocol < RESTORE_RULES_VERSION:  # a request to start a study did not list the members
+            self._founding.enter_context(mock.patch.object(operator_requests, "replace", without_members))
         for module in (protocol_upgrade, requests):
             self._founding.enter_context(mock.patch.object(module, "PROTOCOL_VERSION", self.protocol))
         for owner, name, replacement in (
@@ -80,6 +82,10 @@ class EarlierRelease:
         """Install this release on all running nodes, and wait until they have committed its protocol."""
         await self.install(cluster, *sorted(cluster.processes.keys() - self.upgraded))
         await cluster.until(lambda: protocols(cluster) == {PROTOCOL_VERSION})
+
+
+def without_members(change, *, members=None, **changes):
+    return msgspec.structs.replace(change, **changes)
 
 
 def protocols(cluster):

@@ -67,10 +67,8 @@ def change_messages(cluster, name, change):
 async def test_invalid_sums_pause_study_which_trains_all_its_rounds_once_site_is_removed(tmp_path):
     """Only in a study that began before protocol 3 does a removal release a site from the same-cohort rule."""
     async with running_earlier(tmp_path, 2, nodes=4, privacy=SUM, rounds=rounds(3)) as (cluster, release):
-        await cluster.wait_for_round(0)
-        await submit_request(cluster, "node0", SetStudyState("toy", "pause"))
+        await cluster.wait_for_round(1)
         await release.upgrade(cluster)
-        await submit_request(cluster, "node0", SetStudyState("toy", "resume"))
         faulty = await follower_after_round(cluster, 2)
         mask_garbage(cluster, faulty)
         await cluster.until(lambda: study(cluster).state != "open")

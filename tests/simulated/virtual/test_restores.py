@@ -8,6 +8,7 @@ from appliance.protocol.operator_requests import AddMember, RollBack, SetStudySt
 from appliance.protocol.settings import Privacy, Rounds
 from tests.simulated.virtual import test_analyses as analyses
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.earlier_release import running_earlier
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, start, submit_request
 from tests.simulated.virtual.restores import is_demoted, is_restoring, restore
@@ -84,7 +85,11 @@ async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, ret
 @pytest.mark.parametrize("check", ["cohort", "entry"])
 @on_virtual_time
 async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monkeypatch, check):
-    async with running(tmp_path, **SUM) as cluster:
+    """Only in a study that began before protocol 3 does the leader's view of the members decide the cohort."""
+    async with running_earlier(tmp_path, 2, **SUM) as (cluster, release):
+        await cluster.wait_for_round(1)
+        await release.upgrade(cluster)
+        await cluster.wait_for_leader()
         site, backup = await lose_follower(cluster, 1)
         await submit_request(cluster, cluster.leader, RollBack(1))
         count = len(cluster.lineage)
