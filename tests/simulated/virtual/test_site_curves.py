@@ -46,7 +46,7 @@ async def test_curves_have_all_that_the_lineage_has_shown_until_the_deletion(tmp
     async with running(tmp_path, nodes=3, rounds=ONE_ROUND, compact_after=compact_after) as cluster:
         await wait_until_finished(cluster, "toy")
         await start(cluster, "node0", make_study("s", last=10))
-        await watch(cluster, shown, 3)
+        await watch(cluster, shown, 4)
         await submit_request(cluster, "node0", RollBack(3, "s"))
         await watch(cluster, shown, 7)
         await cluster.stop("node1")
