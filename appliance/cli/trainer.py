@@ -19,6 +19,7 @@ from appliance.common.ids import DataName, Monotonic, NodeName
 from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.config.prepared import prepared_directory
 from appliance.consent.approvals import Approvals
+from appliance.consent.privacy_limit import config_for_study
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
@@ -149,7 +150,7 @@ def create_setup(
         directory=directory,
         personalization=config.trainer.personalization,
         find_code=functools.partial(site_code_directory, config),
-        program_settings=functools.partial(_program_settings, config, prepared_datasets),
+        program_settings=functools.partial(_program_settings, file, config, prepared_datasets),
         read_datasets=settings.read,
         prepared_datasets=prepared_datasets,
         prepared_dir=prepared_directory(config),
@@ -158,12 +159,12 @@ def create_setup(
 
 
 def _program_settings(
-    config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], study: Study
+    file: Path, config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], study: Study
 ) -> "SiteSettings":
     from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     config = replace(config, data=dict(datasets(study)))
-    return SiteSettings.of_node(config, study)
+    return SiteSettings.of_node(config_for_study(file, config, study), study)
 
 
 def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
@@ -174,7 +175,7 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
     except OperatorError as error:
         return DryRunResult(state="failed", reason=str(error), problem="other")
 
-    result = check_readiness(order, file, config, folder)
+    result = check_readiness(order, file, config_for_study(file, config, order.study), folder)
     explained = _explain_sandbox(OperatorError(result.reason), config, folder)
     return replace(result, reason=str(explained))
 
@@ -199,7 +200,7 @@ def _create_session(
         record_ledger_paths(folder / "privacy", config.data)
 
     try:
-        return _load_session(config, folder, study, code_dir, watch, file=file)
+        return _load_session(config_for_study(file, config, study), folder, study, code_dir, watch, file=file)
     except OperatorError as error:
         raise _explain_sandbox(error, config, folder) from error.__cause__
 

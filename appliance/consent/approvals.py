@@ -83,7 +83,7 @@ class Approvals:
     def predates_shared_budgets(self, study: Study) -> bool:
         """Return whether an operator approved the study with release 0.4 or earlier, by the stored approval.
 
-        Such an approval has not shown the totals that an analysis declares.
+        Such an approval has shown neither another dataset's budget, nor the totals that an analysis declares.
         """
         try:
             content = self._path(study.digest).read_bytes()

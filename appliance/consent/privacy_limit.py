@@ -8,8 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.common.ids import DataName
+from appliance.config.config import Config
+from appliance.consent.approvals import Approvals
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.system.file_identity import FileSet
@@ -85,6 +88,30 @@ def find_limited_datasets(datasets: Mapping[DataName, Data]) -> frozenset[DataNa
     return frozenset(limited)
 
 
+def describe_exemption(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:
+    """Return the warning for a study that only another dataset's budget excludes; empty for any other study.
+
+    Clusters that releases up to 0.4 stored have such studies, which could neither continue nor end otherwise. The
+    caller must check that the stored approval predates 0.5.
+    """
+    name = study.task.data
+    budget = find_budget(name, datasets, lists_directories=lists_directories)
+    if budget is None:
+        return ""
+
+    own_conflict = find_budget_conflict(study, {name: datasets[name]}, lists_directories=False)
+    if own_conflict:
+        return ""
+    shared_conflict = find_budget_conflict(study, datasets, lists_directories=lists_directories)
+    if not shared_conflict:
+        return ""
+
+    return (
+        f"the study {study.name} was approved before release 0.5; if it has begun here, it continues outside the "
+        f"privacy budget of its files ({budget.key}); to leave it, run p2pfl-node study refuse {study.name}"
+    )
+
+
 def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:
     """Return why the budget of the study's dataset excludes the study; empty if it does not."""
     name = study.task.data
@@ -120,3 +147,11 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lis
             f"this site allows {limit:g} at {LIMIT_DELTA:g} ({key}): lower privacy.epsilon or privacy.delta"
         )
     return ""
+
+
+def config_for_study(file: Path, config: Config, study: Study) -> Config:
+    """Return the configuration for a study. It omits the other datasets if the study is exempt from their budgets."""
+    approvals = Approvals.of_node(file, config.studies)
+    if approvals.predates_shared_budgets(study) and describe_exemption(study, config.data):
+        return replace(config, data={study.task.data: config.data[study.task.data]})
+    return config

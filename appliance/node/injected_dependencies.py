@@ -81,6 +81,7 @@ class Environment:
         variables: the environment variables with which the process started.
         read_variant_approval: reads the approval of the variants of the study with this digest.
         read_published: reads the descriptions of datasets that the operator has published.
+        has_earlier_approval: whether an operator approved a study before datasets with one file shared a budget.
         has_approval_file: whether a study has an approval file next to the configuration file.
         is_refused: whether a refusal of the study with this digest is recorded next to the configuration file.
     """
@@ -96,5 +97,6 @@ class Environment:
     variables: Mapping[str, str] = field(default_factory=os.environ.copy, repr=False)
     read_variant_approval: Callable[[Digest], VariantApproval | None] = field(default=lambda _: None)
     read_published: Callable[[], Published] = Published
+    has_earlier_approval: Callable[[Study], bool] = field(default=lambda _: False)
     has_approval_file: Callable[[Study], bool] = field(default=lambda _: False)
     is_refused: Callable[[Digest], bool] = field(default=lambda _: False)

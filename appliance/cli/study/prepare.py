@@ -23,6 +23,7 @@ from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
 from appliance.config.prepared import prepared_directory
 from appliance.consent.approvals import Approvals
+from appliance.consent.privacy_limit import config_for_study
 from appliance.environments.pip_process import PackageSource
 from appliance.environments.pip_settings import index_variables
 from appliance.environments.preparation import (
@@ -272,7 +273,7 @@ def _check(site: LocalSite, config: Config, target: _Target, preparation: Prepar
             bundle = api.bundle(study.task.bundle)
 
     job = DryRunJob(
-        config=prepared_config(config, study),
+        config=prepared_config(config_for_study(site.file, config, study), study),
         study=study,
         bundle=bundle,
         base=_find_base_model(config, target),

@@ -8,7 +8,7 @@ from appliance.cli.shared.job_terminal import run_job
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.reload import data_digest
-from appliance.consent.privacy_limit import find_budget
+from appliance.consent.privacy_limit import config_for_study, describe_exemption, find_budget
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.protocol.bundle import Bundle
@@ -51,8 +51,9 @@ def review_site(
 ) -> SiteReview:
     """Compare a study with this site's files, and add what the running trainer has found."""
     study = details.study
+    study_config = config_for_study(file, config, study)
     start = StudyStart.of_details(details, config.node, studies)
-    job = ReviewJob(config=config, study=study, bundle=bundle, start=start)
+    job = ReviewJob(config=study_config, study=study, bundle=bundle, start=start)
     try:
         found = run_job(job, LocalSite(file=file, config=config))
     except OperatorError as error:  # the rest of the review does not depend on the trainer
@@ -70,6 +71,8 @@ def review_site(
         missing += found.doubtful_packages
 
     unusual = [found.repeated_persons]
+    if study_config != config:
+        unusual.append(describe_exemption(study, config.data))
     if found.budget_shortage and details.view.state != "finished":
         missing.append(found.budget_shortage)
 
@@ -136,7 +139,7 @@ def review_budget(details: StudyDetails, file: Path, config: Config) -> str:
     if study.privacy.epsilon is None or find_budget(study.task.data, config.data) is None:
         return ""
 
-    job = ReviewJob(config=config, study=study, bundle=None, checks_only_budget=True)
+    job = ReviewJob(config=study_config, study=study, bundle=None, checks_only_budget=True)
     try:
         return run_job(job, LocalSite(file=file, config=config)).budget_shortage
     except OperatorError as error:

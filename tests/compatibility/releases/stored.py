@@ -60,13 +60,6 @@ class Cluster:
             text = re.sub(r"port = (25\d{3})", lambda match: f"port = {base + int(match[1]) - PORT}", file.read_text())
             file.write_text(text)
 
-    def lift_shared_budgets(self) -> None:
-        """Take the upgrade step for a study without DP on a file that another dataset gives a budget."""
-        for file in self.folder.glob("*/node.toml"):
-            text = file.read_text()
-            if text.count('path = "loans.csv"') > 1:
-                file.write_text(text.replace("epsilon = 20.0\n", ""))
-
     def start(self, log: Path) -> "subprocess.Popen[bytes]":
         with log.open("ab") as file:
             command = _command("run", "--all", self.folder)

@@ -68,7 +68,6 @@ def running(folder: Path) -> Iterator[Cluster]:
     log = folder.with_name("log")
     stored = Cluster(folder)
     stored.move_ports(free_ports(PORTS))
-    stored.lift_shared_budgets()
     process = stored.start(log)
     try:
         until(lambda: process.poll() is not None or stored.has_leader(), "a leader", within_s=90)
