@@ -139,7 +139,7 @@ def review_budget(details: StudyDetails, file: Path, config: Config) -> str:
     if study.privacy.epsilon is None or find_budget(study.task.data, config.data) is None:
         return ""
 
-    job = ReviewJob(config=study_config, study=study, bundle=None, checks_only_budget=True)
+    job = ReviewJob(config=config, study=study, bundle=None, checks_only_budget=True)
     try:
         return run_job(job, LocalSite(file=file, config=config)).budget_shortage
     except OperatorError as error:

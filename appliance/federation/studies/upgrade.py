@@ -3,8 +3,10 @@
 The upgrade's effects and texts enter the replicated state, so they must stay byte for byte.
 """
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
+from appliance.common.errors import OperatorError
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import STATISTICS_ROUND
 from appliance.protocol.operator_requests import (
@@ -22,6 +24,7 @@ from appliance.protocol.operator_requests import (
     SetStudyState,
     UpdateMember,
 )
+from appliance.protocol.versioning import NOTES_VERSION, STUDY_DIGEST_VERSION
 
 _ANALYSIS_VERSION = 4
 """The version of the analyses that protocol 8 continues. It is the last word of their fingerprints."""
@@ -39,6 +42,15 @@ def is_allowed_before_upgrade(request: Request | Change) -> bool:
             return request.to in ("pause", "stop")
         case _:
             return isinstance(request, _ClusterRequest)
+
+
+def fit_to_protocol(change: Change, protocol: int) -> Change:
+    """Return a change as the members that still run 0.8 accept it under this protocol. Raises OperatorError."""
+    if isinstance(change, SetStudyState) and protocol < STUDY_DIGEST_VERSION:
+        return replace(change, digest=UNSET)
+    if isinstance(change, SetApproval) and change.note is not UNSET and protocol < NOTES_VERSION:
+        raise OperatorError("this cluster can't store a note until its upgrade is committed", remedy="omit the note")
+    return change
 
 
 def find_obstacle(state: StudyState) -> str:

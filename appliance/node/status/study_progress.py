@@ -24,7 +24,7 @@ SITE_WIDE_REASONS: tuple[SiteAbsence, ...] = (
     "restoring",
 )
 """The absences from one study's round that apply to every other study too."""
-UPGRADE_PHRASE = "waiting for the upgrade"
+UPGRADE_PHRASE = "waiting at this site for the upgrade"
 
 
 class StudyContext(NamedTuple):

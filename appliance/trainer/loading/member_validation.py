@@ -5,7 +5,7 @@ from numbers import Integral, Real
 
 from torch import Tensor, nn
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import CODE_FAILED, OperatorError
 from appliance.trainer.task import Task
 
 _REMOVED_SETTINGS = {"largest_gradient": "max_grad_norm", "parts": "micro_batches"}
@@ -86,6 +86,7 @@ def _takes_batch(method: object) -> bool:
 def _removed_name_error(task: Task, removed: str, successor: str) -> OperatorError:
     return OperatorError(
         f"the task {task.name} defines {removed}, which Task no longer has",
+        kind=CODE_FAILED,
         remedy=f"rename it to {successor} (or to any other name, if it serves your own code), and start a new study",
     )
 

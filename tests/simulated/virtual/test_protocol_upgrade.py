@@ -7,7 +7,7 @@ from appliance.common.errors import OperatorError
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.studies import upgrade
 from appliance.node.handlers.protocol_upgrade import UpgradePendingError
-from appliance.protocol.operator_requests import Finalize, RollBack, SetStudyState
+from appliance.protocol.operator_requests import Finalize, RollBack, SetApproval, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.versioning import PREVIOUS_VERSION, PROTOCOL_VERSION
 from tests.simulated.virtual.analyses import add_tables, analysis
@@ -150,6 +150,19 @@ async def test_only_refusals_pauses_and_stops_concern_studies_before_the_upgrade
 
         await submit_request(cluster, "node0", SetStudyState("toy", "stop"))
         assert (state(cluster).state, state(cluster).approvals["node1"]) == ("finished", False)
+
+
+def test_pause_and_refusal_have_only_the_fields_of_the_committed_protocol():
+    """A leader of 0.8 rejects any other field."""
+    digest = "sha256:" + "0" * 64
+    pause = SetStudyState("toy", "pause", digest=digest)
+    assert upgrade.fit_to_protocol(pause, 1) == SetStudyState("toy", "pause")
+    assert upgrade.fit_to_protocol(pause, PREVIOUS_VERSION) == pause
+
+    refusal = SetApproval("toy", digest, approves=False, note="no")
+    assert upgrade.fit_to_protocol(refusal, PREVIOUS_VERSION) == refusal
+    with pytest.raises(OperatorError):
+        upgrade.fit_to_protocol(refusal, 1)
 
 
 @on_virtual_time

@@ -61,6 +61,7 @@ def test_removed_name_is_rejected_with_its_successor(task, successor):
     with pytest.raises(OperatorError) as raised:
         validate_members(task, trains=True)
     assert successor in raised.value.remedy
+    assert raised.value.kind == "code"
 
 
 @pytest.mark.parametrize(
