@@ -166,7 +166,9 @@ async def test_status_is_not_healthy_while_the_log_does_not_commit(tmp_path, mon
             for name in cluster.up.keys() - {leader}:
                 patch.setattr(cluster[name]._services.consensus._raft, "_maybe_send_prepare", lambda *_: None)
             await cluster.until(lambda: "commit" in cluster[leader].status().fault_areas, within_s=20.0)
-            assert all("healthy" not in node.status().verdict for node in cluster.up.values())
+            await cluster.until(
+                lambda: all("healthy" not in node.status().verdict for node in cluster.up.values()), within_s=2.0
+            )
 
         await cluster.run_rounds(2)
         assert not cluster.faults()

@@ -65,7 +65,7 @@ async def test_passed_over_study_is_reported_and_queued_study_is_not(tmp_path: P
 async def test_missing_cohort_member_is_named_and_leader_is_not_replaced(tmp_path: Path) -> None:
     """The study begins before protocol 3, so that a removal releases the site."""
     async with running_earlier(tmp_path, 2, nodes=4, privacy=SHARED, rounds=ROUNDS) as (cluster, release):
-        await cluster.wait_for_round(0)
+        await cluster.wait_for_round(1)
         await release.upgrade(cluster)
         await cluster.wait_for_round(3)
         leader = await cluster.wait_for_leader()

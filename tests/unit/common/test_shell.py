@@ -10,7 +10,9 @@ WORDS = [">50K", "not paid", "", "it's", '"a"', "$HOME", "`id`", "*", "~", "#a",
 UNPRINTABLE_WORDS = ["a\nb", "\x1b[0m7", "it's\t\\", "10\u00a0kg", os.fsdecode(b"\xff.csv")]
 
 
-@pytest.mark.parametrize(("shell", "words"), [("sh", WORDS), ("bash", WORDS + UNPRINTABLE_WORDS)])
+@pytest.mark.parametrize(
+    ("shell", "words"), [("sh", WORDS), pytest.param("bash", WORDS + UNPRINTABLE_WORDS, marks=pytest.mark.slow)]
+)
 def test_shell_reads_the_same_words(shell, words, tmp_path):
     command = format_command(["printf", "%s\\0", *words])
 

@@ -78,6 +78,7 @@ def test_random_rules_ignore_the_same_files_as_git():
         assert_same_as_git("a", [name.removeprefix("a/") for name in names if name.startswith("a/")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_git", [True, False])
 def test_tracked_script_that_matches_a_pattern_brings_no_ignored_file(has_git, monkeypatch):
     git("init -q")
@@ -92,6 +93,7 @@ def test_tracked_script_that_matches_a_pattern_brings_no_ignored_file(has_git, m
     assert "ignored secrets.yaml" in output
 
 
+@pytest.mark.slow
 def test_every_file_of_the_users_patterns_applies():
     git("init -q")
     write({"../.gitconfig": "[core]\nexcludesFile = ~/first\nexcludesFile = ~/second"})
@@ -159,6 +161,7 @@ def test_bundle_omits_and_lists_ignored_files_unless_they_are_included(monkeypat
     assert new("u --from t.toml")[0] == paths
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["demo/train.py", "--bundle demo --task task:create"])
 def test_code_that_is_ignored_itself_is_bundled_whole(code):
     git("init -q")

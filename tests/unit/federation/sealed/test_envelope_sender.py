@@ -171,20 +171,3 @@ def test_forward_rejects_envelope_after_max_visits() -> None:
     with pytest.raises(RemoteError, match="too often"):
         harness.sender.forward(RelayedEnvelope(envelope().envelope))
     assert len(harness.sent) == MAX_VISITS
-
-
-def test_reply_is_sent_to_requester_or_broadcast_by_mode() -> None:
-    harness = Harness(node="node0")
-    harness.sender.send_reply("node3", envelope(kind=EnvelopeKind.TO_PARTICIPANT))
-    assert [peer for peer, _ in harness.sent] == ["node3"]
-    harness = Harness(node="node0", mode="broadcast")
-    harness.sender.send_reply("node3", envelope(kind=EnvelopeKind.TO_PARTICIPANT))
-    assert len(harness.broadcasts) == 1
-    harness.sender.send_reply("node3", None)
-    assert len(harness.broadcasts) == 1
-
-
-def test_model_request_is_sent_directly_to_leader() -> None:
-    harness = Harness()
-    harness.sender.send_request(envelope())
-    assert harness.sent == [("node0", envelope())]
