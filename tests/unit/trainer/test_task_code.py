@@ -81,7 +81,7 @@ def test_find_mismatches_reports_each_code_package_and_file_mismatch(code_dir: P
         f"task.packages: the study needs torch 1.0, but here it is {importlib.metadata.version('torch')}",
         "task.packages: the study needs nothing 2, but here it is not installed",
         f"task.files: the study needs weights with {OTHER}, but {code_dir / 'weights'} has {weights}; "
-        f"task.files: {code_dir} lacks none; get the files from the study's author, and copy them there under these "
+        f"{code_dir} lacks none; get the files from the study's author, and copy them there under these "
         "names",
     ]
 
