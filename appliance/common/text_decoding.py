@@ -11,7 +11,8 @@ _UNICODE_ENCODINGS = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf
 _WESTERN_ENCODINGS = ("cp1252",)
 """A table has too few words to tell the Latin code pages apart, so the others must be declared."""
 _NON_LATIN_ENCODINGS = ("cp1251", "cp1253", "cp1255", "cp1256", "cp932", "cp949", "gb18030")
-_NON_LATIN_WORD = re.compile(rb"[\x80-\xff]{4}")
+_NON_LATIN_WORD = re.compile(rb"([\x80-\xff])(?!\1)[\x80-\xff]{3}")
+"""Four bytes in a row that are not ASCII, unlike one repeated symbol such as €€€€."""
 _STATEFUL_ENCODINGS = ("iso2022", "hz", "utf-7")
 """In these, one row can change how the following rows are read."""
 

@@ -3,16 +3,18 @@
 import contextlib
 import csv
 import re
+import runpy
 
 import numpy as np
 import pytest
 
 import p2pfl_node
 from appliance.protocol.versioning import PREVIOUS_VERSION, PROTOCOL_VERSION
-from tests.compatibility.releases.released import has_code
+from tests.compatibility.releases.released import ROOT, has_code
 from tests.end_to_end.stories.mixed_cluster import NEW, OLD, RELEASE, SIZE, MixedCluster
 from tests.end_to_end.stories.release_nodes import in_parallel
 
+PLAYBOOK_FILTERS = runpy.run_path(str(ROOT / "ansible/roles/p2pfl_node/filter_plugins/restart_safety.py"))
 ROUNDS = 5
 LEARNING_RATE = 0.01
 SCRIPT = f"""import csv
@@ -89,6 +91,14 @@ def install(node, version=NEW):
     node.start(version)
 
 
+def wait_until_playbook_continues(cluster):
+    def is_safe(node):
+        result = node.run("status", "--json")
+        return not PLAYBOOK_FILTERS["restart_blockers"]({"rc": result.returncode, "stdout": result.stdout})
+
+    cluster.wait(lambda: all(map(is_safe, cluster.nodes)), "the playbook may restart the next node")
+
+
 def release_script(cluster):
     (cluster.folder / "hold").unlink()
 
@@ -132,6 +142,7 @@ def test_paused_study_resumes_after_the_upgrade_and_a_site_can_go_back_before(tm
 
         for node in (node2, node0, node3):
             install(node)
+            wait_until_playbook_continues(cluster)
         wait_until_named(cluster, node0, behind=[node1])
         assert node0.run("study", "resume", "loans").returncode == 1
         assert node0.run("member", "finalize").returncode == 1
@@ -155,9 +166,11 @@ def test_running_study_waits_under_a_leader_of_the_last_release_and_then_continu
         install(first)
         release_script(cluster)
         wait_until_named(cluster, first, behind=[leader, second, third])
-        install(second)
-        install(third)
+        for node in (second, third):
+            wait_until_playbook_continues(cluster)
+            install(node)
         wait_until_named(cluster, first, behind=[leader])
+        wait_until_playbook_continues(cluster)
         assert cluster.leader() is leader
         assert (view(first)["state"], view(first)["trained_rounds"]) == ("waiting", 2)
 

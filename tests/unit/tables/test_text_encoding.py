@@ -66,7 +66,9 @@ def test_guessed_encoding_is_named_in_a_warning(path, town, encoding):
     assert [encoding in warning for warning in file.warnings] == [True]
 
 
-@pytest.mark.parametrize(("name", "cell"), [("Âge", "1"), ("Größe", "1"), ("a", "5 €"), ("a", "£5"), ("a", "Sí")])
+@pytest.mark.parametrize(
+    ("name", "cell"), [("Âge", "1"), ("Größe", "1"), ("a", "5 €"), ("a", "£5"), ("a", "€€€€"), ("a", "Sí")]
+)
 def test_western_table_of_numbers_is_read_as_western(path, name, cell):
     rows = [f"{row * 7919},{cell},{row * 104729},-{row},0,0" for row in range(300)]
     path.write_bytes("\r\n".join([f"income,{name},b,c,d,e", *rows]).encode("cp1252"))
