@@ -13,7 +13,7 @@ MEMBERS = (
         "concurrent membership changes",
         LEADER,
         "        if self._log.membership_index > self._log.commit:\n"
-        '            raise OperatorError("another membership change is in progress; retry when it is done")\n',
+        '            raise OperatorError("another membership change is in progress", remedy="retry when it is done")\n',
         "",
         "quorums of the first and the last membership do not intersect (4.1)",
     ),

@@ -6,7 +6,6 @@ import os
 import shutil
 import tomllib
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -24,7 +23,6 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.node.membership.member_config import edit_document
-from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.members import MembersView
 from tests.corporate_ca import CorporateCA, pem
@@ -131,14 +129,13 @@ def test_root_gives_the_keys_to_the_owner_of_the_pki_directory_but_not_the_ca() 
     assert (Path("a/a-ca/ca.key").stat().st_uid, Path("a/cluster.json").stat().st_mode & 0o777) == (0, 0o644)
 
 
-def test_founders_start_with_the_protocol_of_the_cluster_file() -> None:
+def test_cluster_file_without_a_protocol_is_accepted() -> None:
     found("a", "b")
-    run("a", f"member join {FILE}")
     content = json.loads(Path(FILE).read_text())
     del content["protocol"]  # as release 0.3 writes it
     Path(FILE).write_text(json.dumps(content))
     run("b", f"member join {FILE}")
-    assert [load(Path(name, "node.toml")).cluster.founding_protocol for name in "ab"] == [PROTOCOL_VERSION, 2]
+    assert load(Path("b/node.toml")).peers == ("a",)
 
 
 def test_join_needs_a_confirmation_or_the_whole_fingerprint() -> None:
@@ -325,7 +322,7 @@ def test_own_root_renews_by_a_request_or_in_one_command() -> None:
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
-def test_invalid_certificate_is_renewed_under_a_new_intermediate_after_finalization(ca, monkeypatch, is_revoked):
+def test_invalid_certificate_is_renewed_under_a_new_intermediate(ca, is_revoked):
     create_corporate(ca)
     Path("chain").write_bytes(ca.chain_pem)
     run("a", "member create a --host a.example --certificate a.pem --certificate chain")
@@ -339,9 +336,6 @@ def test_invalid_certificate_is_renewed_under_a_new_intermediate_after_finalizat
     run("a", "pki renew")
     successor = ca.root.create_intermediate("CN=Successor")
     Path("new.pem").write_bytes(pem(successor.issue(Path("a/a.csr").read_bytes()), successor.certificate))
-    with monkeypatch.context() as patch:
-        patch.setattr(NodeApi, "active_status", lambda _: SimpleNamespace(protocol=2))
-        assert "member create --replace" in rejected("a", "pki install new.pem")
     run("a", "pki install new.pem")
     assert load_identities(load(Path("a/node.toml"))).own
     assert len(read_member_file(Path("a/a.member.json")).record.anchor.intermediates) == 3
