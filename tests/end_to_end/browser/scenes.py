@@ -10,6 +10,7 @@ from appliance.common.absence_reasons import ABSENCE_TEXTS, Absence, format_name
 from appliance.common.errors import OperatorError
 from appliance.common.fault_registry import Fault
 from appliance.common.ids import Monotonic, compute_digest
+from appliance.common.routes import Route
 from appliance.node.status.diagnostics import FirstSeenTracker, diagnose
 from appliance.protocol.model_metadata import Gain, MetricName, Metrics
 from appliance.sdk.views.models import EvaluationView, LineageEntry, LocalEvaluationView, ModelView, SiteResultView
@@ -317,7 +318,11 @@ SCENES: dict[str, Callable[[], Status]] = {
     "minority": lambda: _down(
         "node1", "node2", "node4", leader=None, role="follower", ready=False, leader_since_s=95.0
     ),
-    "closed-sites": lambda: healthy(network=NetworkView({}, {}, {}, {"node1": "direct", "node4": "through node1"})),
+    "closed-sites": lambda: healthy(
+        network=NetworkView(
+            {}, {}, {}, routes={"node1": Route(kind="direct"), "node4": Route(kind="relayed", relays=("node1",))}
+        )
+    ),
     "not-approved": lambda: missing("approval"),
     "hours": lambda: missing("hours"),
     "own-fault": lambda: healthy(faults=[error_fault("training", "the data of this site has no column income")]),

@@ -90,7 +90,7 @@ def cluster(tmp_path_factory):
         cluster = stack.enter_context(contextlib.closing(BundleCluster(folder, 3, accept_code=True)))
         for number, node in enumerate(cluster.nodes.values()):
             images = write_classes(node.folder / "images", ["cat", "dog"], count=12 + number)
-            held_out = write_classes(node.folder / "held-out", ["cat", "dog"], count=6)
+            held_out = write_classes(node.folder / "held-out", ["cat", "dog"], count=6, seed=100)
             data = {
                 "table": write_table(node.folder / "rows.csv", number),
                 "images": Data("images", images, held_out),
