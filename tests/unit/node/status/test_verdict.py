@@ -85,7 +85,7 @@ def _warnings(status):
         *(name for name, node in status.nodes.items() if node.state == "missing"),
         *(finding for each in studies for finding in (*each.problems, *each.notes)),
         *(site for each in studies for site, result in each.site_results.items() if result.limited),
-        *(text for text in status.outlook if "finalize" in text or "One more failure" in text),
+        *(text for text in status.outlook if "One more failure" in text),
     ]
 
 
