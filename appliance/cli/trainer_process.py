@@ -72,11 +72,13 @@ def replace_process(
         os.set_inheritable(stream.fileno(), True)
         os.set_inheritable(status.fd, True)
         # The successor withdraws this reason once its imports have succeeded.
-        status.exit_reason = f"{subject} can't import the trainer's libraries; p2pfl-node check names what it lacks"
+        status.exit_error = OperatorError(
+            f"{subject} can't import the trainer's libraries", remedy="p2pfl-node check names what it lacks"
+        )
         try:
             os.execve(python, [python, "-P", "-m", _SUCCESSOR, str(stream.fileno())], environment)  # noqa: S606 - the operator's own Python
         except OSError as error:
-            status.exit_reason = ""
+            status.exit_error = None
             raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
 
 

@@ -24,7 +24,7 @@ def main(request_fd: int) -> NoReturn:
     log_setup.configure_logging(config.node, config.logging.level)
 
     status = SharedStatus.attach(request.status_fd)
-    status.exit_reason = ""
+    status.exit_error = None
     status.current_work = None
 
     settings = DataSettings(request.file, config)

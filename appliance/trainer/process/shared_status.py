@@ -126,7 +126,11 @@ class SharedStatus(ctypes.Structure):
         return OperatorError(cause, kind=kind, remedy=remedy, command=command)
 
     @exit_error.setter
-    def exit_error(self, error: OperatorError) -> None:
+    def exit_error(self, error: OperatorError | None) -> None:
+        if error is None:
+            self._reason_length = 0
+            return
+
         fields = error.fields._replace(cause=error.cause[:_MAX_TEXT_LENGTH], remedy=error.remedy[:_MAX_TEXT_LENGTH])
         encoded = json.dumps(fields, ensure_ascii=False).encode(errors="replace")[:_REASON_BYTES]
         self._reason[: len(encoded)] = encoded
