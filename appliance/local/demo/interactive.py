@@ -11,6 +11,7 @@ import time
 import webbrowser
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from functools import partial
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -22,9 +23,10 @@ from appliance.common.shell import format_command
 from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.local.cluster_checks import fetch_statuses, wait_until
 from appliance.node.api.console import page_routes
-from appliance.node.api.operator_server import LOOPBACK, reject_cross_origin
+from appliance.node.api.operator_server import LOOPBACK, loopback_guards
 from appliance.sdk.views.status import Status
 from appliance.system.http_server import serve_routes, tcp_listener
+from appliance.system.socket_auth import SOCKET_NAME
 
 RESTART_DELAY_S = 15.0
 """Delay before a dead node is restarted automatically."""
@@ -41,6 +43,11 @@ class NodeSupervisor:
         self._report = report
         self._dead_since: dict[NodeName, float] = {}
         self._started_at: dict[NodeName, float] = {}
+
+    @property
+    def socket_path(self) -> Path:
+        """The first node's Unix socket. The console acts as the demo's user, so it serves only that socket's users."""
+        return self._cluster.nodes[0].config.state / SOCKET_NAME
 
     def running_nodes(self) -> list[NodeProcess]:
         """Return the running nodes, longest uptime first."""
@@ -145,7 +152,7 @@ async def serve_console(supervisor: NodeSupervisor) -> AsyncIterator[str]:
             web.get("/{path:v1/.+|metrics|healthz}", proxy.proxy_get),
             *_control_routes(supervisor),
         ]
-        async with serve_routes(listener, routes, reject_cross_origin):
+        async with serve_routes(listener, routes, *loopback_guards(supervisor.socket_path)):
             port = listener.getsockname()[1]
             yield f"http://{LOOPBACK}:{port}"
 

@@ -1,4 +1,7 @@
-"""Prometheus metrics of a node, computed from its status on every scrape. The finished studies' series are cached."""
+"""Prometheus metrics of a node, computed from its status on every scrape. The finished studies' series are cached.
+
+Anybody may read them, so they hold no figure of a single site's data, and no result of an analysis.
+"""
 
 import shutil
 from collections import Counter
@@ -217,7 +220,12 @@ def _last_round_gauges(last: LineageEntry) -> Iterator[Metric]:
 def _evaluation_gauges(evaluation: EvaluationView) -> Iterator[Metric]:
     metrics = evaluation.metrics
     yield _gauge("judged_version", "Latest evaluated model version", evaluation.version)
-    yield _gauge("judged_samples", "Number of validation samples across the evaluating sites", metrics.samples)
+    if evaluation.coverage == "one":
+        return
+
+    # The difference between two rounds would be the count of the site that one of them lacks.
+    samples = metrics.samples if evaluation.coverage == "all" else None
+    yield _gauge("judged_samples", "Number of validation samples, if all sites have evaluated", samples)
 
     accuracy = metrics.accuracy if metrics.has_accuracy else None
     yield _gauge("judged_accuracy_ratio", "Validation accuracy", accuracy)

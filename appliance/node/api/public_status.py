@@ -1,4 +1,4 @@
-"""The status as every local user may read it."""
+"""The status as the console and the loopback port have it."""
 
 from msgspec.structs import replace
 

@@ -1,4 +1,4 @@
-"""Read-only routes, open to every local user: cluster state, metrics and results of analyses, but no model weights."""
+"""Read-only routes: cluster state, metrics and results of analyses, but no model weights."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ _MAX_VERSION_DIGITS = 18
 
 
 def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) -> list[web.RouteDef]:
-    """Return the read-only routes. ``is_public`` is false for a listener that only operators can reach."""
+    """Return the read-only routes. ``is_public`` is false for the Unix socket; see ``public_status``."""
 
     async def lineage(request: web.Request) -> web.Response:
         with on_operator_error(web.HTTPNotFound):
@@ -157,7 +157,7 @@ async def _result_response(node: NodeBackend, study: str, encode: Callable[[Resu
 
 
 def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
-    """Return the health check and metrics routes."""
+    """Return the health check and metrics routes, which need no permission."""
 
     async def healthz(_: web.Request) -> web.Response:
         status = backend.node.active_status()

@@ -26,7 +26,7 @@ from appliance.sdk.views.datasets import SiteDatasets
 RETRY_INTERVAL_S = 4.0
 MAX_ATTEMPTS = 3
 MIN_QUERY_INTERVAL_S = 1.0
-"""Every local user can cause a query, and must not be able to use up this node's rate limit at its peers."""
+"""Every open console can cause a query, and must not be able to use up this node's rate limit at its peers."""
 MIN_REPLY_INTERVAL_S = 0.5
 
 

@@ -19,7 +19,7 @@ from appliance.node.status.site_results import site_results
 from appliance.protocol.metric_noise import Margins
 from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import GlobalModel, Metrics
-from appliance.sdk.views.models import EvaluationView, LineageEntry, LocalEvaluationView, ModelView
+from appliance.sdk.views.models import Coverage, EvaluationView, LineageEntry, LocalEvaluationView, ModelView
 
 
 def model_view(head: GlobalModel, state: StudyState, wall_now: datetime) -> ModelView:
@@ -48,7 +48,24 @@ def evaluation_view(state: StudyState | None, evaluated: tuple[GlobalModel, Metr
         return None
     model, metrics = evaluated
     displayed, margins = pooled_metrics(state, model, metrics)
-    return EvaluationView(version=model.version, metrics=displayed, margins=margins)
+    coverage = "all" if state is None else _find_coverage(state, model)
+    return EvaluationView(version=model.version, metrics=displayed, margins=margins, coverage=coverage)
+
+
+def _find_coverage(state: StudyState, model: GlobalModel) -> Coverage:
+    entry = state.lineage.get_successor(model.version) or model
+    reports = state.progress.sites.reports.get(model.version)
+    if reports:
+        sites = sum(1 for report in reports.values() if report.metrics is not None and report.metrics.samples)
+    else:
+        present = entry.updates or entry.members - len(entry.absent)
+        records = state.progress.data.sites
+        without_rows = {site for site, record in records.items() if record.state.lacks_validation}
+        sites = present - len(without_rows - entry.absent.keys())
+
+    if sites <= 1:
+        return "one"
+    return "some" if sites < entry.members else "all"
 
 
 def local_evaluation_view(state: StudyState | None, evaluation: LocalEvaluation | None) -> LocalEvaluationView | None:

@@ -31,7 +31,7 @@ _HOUR_S = 3600
 def build_review(
     details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings | None = None
 ) -> StudyReview:
-    """Return the review of a study for a site. Without ``local``, it has only what every local user may read.
+    """Return the review of a study for a site. Without ``local``, it has only what the console shows.
 
     The settings and the digest are computed from ``details.study``, so that a compromised node can't make a command
     display one study and get another approved.

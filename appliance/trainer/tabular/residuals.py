@@ -38,7 +38,7 @@ def residual_bins(trainer: Trainer, model: bytes, heartbeat: HeartbeatCallback) 
 def bin_residuals(predictions: NDArray[np.float64], targets: NDArray[np.float64]) -> tuple[ResidualBin, ...]:
     """Group rows of similar predictions into bins of equal size. Empty for a diverged model, or too few rows.
 
-    Every local user can read the console, so no bin has fewer rows than a shared metric needs.
+    The node's operators need not have access to the data, so no bin has fewer rows than a shared metric needs.
     """
     residuals = targets - predictions
     count = min(MAX_RESIDUAL_BINS, len(residuals) // MIN_VALIDATION_SAMPLES)

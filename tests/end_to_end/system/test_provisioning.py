@@ -129,6 +129,12 @@ def test_only_group_members_can_operate_node(cluster: Cluster) -> None:
     command = "p2pfl-node member list 2>&1 || true"
     assert "run it with sudo, or join the group p2pfl-node" in guest.run(f"runuser -u nobody -- {command}")
     assert guest.name in guest.run(f"runuser -u nobody -G p2pfl-node -- {command}")
+
+    guest.run("useradd --groups p2pfl-node steward")
+    request = "curl --silent http://localhost:7002"
+    assert "the group p2pfl-node" in guest.run(f"runuser -u nobody -- {request}/v1/status")
+    assert "p2pfl_ready" in guest.run(f"runuser -u nobody -- {request}/metrics")
+    assert '"role"' in guest.run(f"runuser -u steward -- {request}/v1/status")
     matches = guest.run(f"find {STATE} -mindepth 1 -perm /077 -printf '%P %m %g\\n'").splitlines()
     sockets = ["operator.sock 660 p2pfl-node", "site 2750 p2pfl-site", "site/site.sock 660 p2pfl-site"]
     assert sorted(matches) == sockets, "others read keys or models"

@@ -30,7 +30,7 @@ class FakeProcess:
     def __init__(self, name: str, others: "list[FakeProcess]") -> None:
         self.name = name
         self.is_running = True
-        self.config = SimpleNamespace(operator=SimpleNamespace(port=0))
+        self.config = SimpleNamespace(operator=SimpleNamespace(port=0), state=Path(name))
         self.api = contextlib.AsyncExitStack()
         self.starts = 0
         self.started = asyncio.Event()
@@ -173,3 +173,10 @@ def test_startup_message_suggests_ssh_tunnel_in_ssh_session() -> None:
 def test_has_display_requires_non_empty_display_variable() -> None:
     assert has_display({"WAYLAND_DISPLAY": "wayland-0"})
     assert not has_display({"DISPLAY": ""})
+
+
+async def test_console_refuses_other_users(console, monkeypatch):
+    monkeypatch.setattr("appliance.system.socket_auth.find_client_uid", lambda *_: 54_321)
+
+    async with console.post("/demo/kill") as response:
+        assert response.status == 403

@@ -249,10 +249,10 @@ class FakeNode:
 
 
 @contextlib.asynccontextmanager
-async def served(node: FakeNode, state: Path, metrics: str | None = None) -> AsyncIterator[int]:
+async def served(node: FakeNode, state: Path, metrics: str | None = None, port: int = 0) -> AsyncIterator[int]:
     """Serve a fake node with this state directory, and yield its loopback port."""
     os.makedirs(state, exist_ok=True)
-    settings = Operator(port=free_ports(), metrics=metrics)
+    settings = Operator(port=port or free_ports(), metrics=metrics)
     async with operator_api(settings, state) as api:
         with api.attach(node):
             yield settings.port

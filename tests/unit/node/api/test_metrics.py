@@ -153,3 +153,21 @@ def test_metrics_show_each_sites_transfer(node: FakeNode, tmp_path: Path, monkey
         ("p2pfl_transfer_left_seconds", "node1"): 6,
     }
     assert (samples["p2pfl_received_bytes_total", "node1"], samples["p2pfl_sent_bytes_total", "node1"]) == (7, 9)
+
+
+@pytest.mark.parametrize(
+    ("coverage", "expected"),
+    [
+        ("all", {"version", "samples", "accuracy_ratio", "loss", "own", "evaluation_margin"}),
+        ("some", {"version", "accuracy_ratio", "loss", "own", "evaluation_margin"}),
+        ("one", {"version"}),
+    ],
+)
+def test_metrics_hold_no_figure_of_a_single_site(node, tmp_path, coverage, expected):
+    metrics = Metrics(0.75, 0.5, 300, own={"error": 12.5})
+    evaluation = EvaluationView(5, metrics, margins={"loss": 0.1}, coverage=coverage)
+    node.state = msgspec.structs.replace(node.state, judged=evaluation)
+
+    names = {name for name, *_ in scrape(node, tmp_path) if name.startswith(("p2pfl_judged", "p2pfl_evaluation"))}
+
+    assert {name.removeprefix("p2pfl_").removeprefix("judged_") for name in names} == expected

@@ -433,3 +433,31 @@ async def test_only_the_socket_serves_the_texts_of_a_dry_run(api, reader, node) 
         event = await response.content.readline()
     assert b"readiness" in event
     assert b"secret" not in event
+
+
+@pytest.mark.parametrize("uid", [54_321, None], ids=["other user", "unknown user"])
+async def test_port_serves_only_monitoring_to_a_user_without_the_socket(reader, monkeypatch, uid):
+    monkeypatch.setattr("appliance.system.socket_auth.find_client_uid", lambda *_: uid)
+
+    for path in ("/", "/v1/status", "/v1/events", "/v1/studies/loans/result", "/metrics/../v1/status", "/v1/model"):
+        async with reader.get(path) as response:
+            assert response.status == 403
+            assert json.loads(response.headers[ERROR_HEADER])["kind"] == "permission-denied"
+    for path in ("/healthz", "/metrics"):
+        async with reader.get(path) as response:
+            assert response.status == 200
+
+
+async def test_port_looks_up_the_user_once_for_each_connection(reader, monkeypatch):
+    lookups = []
+
+    def find_client_uid(client, _server):
+        lookups.append(client)
+        return os.geteuid()
+
+    monkeypatch.setattr("appliance.system.socket_auth.find_client_uid", find_client_uid)
+    for _ in range(3):
+        async with reader.get("/v1/members") as response:
+            await response.read()
+
+    assert len(lookups) == 1
