@@ -1,8 +1,9 @@
 """Norm limits for secure aggregation, derived from the reports that sites share (``privacy.site_metrics``).
 
 The aggregator can't clip a masked update, so each node scales down its own, and all nodes check the norm of the sum.
-Unlike in ``aggregation.norm_clipping``, the limit is well above the typical norm, so honest studies remain FedAvg.
-With ``aggregation.attackers = 0``, the limit is above the largest norm, so no update is ever scaled down.
+No norm tells a faulty site from an honest one whose data differs, so a study must ask for this with
+``aggregation.norm_limit``. Otherwise each site's limit is its own reported norm. The committed reports alone thus
+show where a limit has acted, also in a stored study that had one without the key.
 """
 
 import math
@@ -21,6 +22,8 @@ BATCH_NORM_SLACK = 8.0
 """The multiple for BatchNorm statistics, which differ far more between honest sites: they follow each site's inputs."""
 RETAINED_SLACK = 2.0
 """A site retains its previous limit up to this multiple of its previous norm."""
+LARGE_NORM_FACTOR = 2.0
+"""A site is named if its norm exceeds this multiple of the limit that the median site would set."""
 SUM_TOLERANCE = 1.01
 """Allows for quantization errors in the norm of a sum."""
 _QUARTER_OCTAVES = 0.5, 0.5946035575013605, 0.7071067811865476, 0.8408964152537145, 1.0
@@ -103,6 +106,9 @@ def with_min_limits(
     as the only site with some class. A limit therefore falls no faster than the site's own norm. ``min_limits`` never
     exceeds the site's previous limits.
     """
+    if not settings.norm_limit:
+        return {site: replace(report, min_limits=report.norms) for site, report in reports.items()}
+
     retained: dict[NodeName, Norms] = {}
     for round_reports in earlier:
         allowed = allowed_norms(round_reports, settings)
@@ -130,6 +136,27 @@ def limited_sites(reports: Mapping[NodeName, SiteReport], settings: Aggregation)
     """Return the sites that must scale down their updates, sorted."""
     allowed = allowed_norms(reports, settings)
     return sorted(site for site, norms in allowed.items() if norms != reports[site].norms)
+
+
+def has_norm_limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> bool:
+    """Return whether a limit was in force in the round of these committed reports."""
+    return bool(settings.attackers) and any(report.min_limits != report.norms for report in reports.values())
+
+
+def large_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, float]:
+    """Return the sites whose norm is far above the median for their size, each with its multiple of the median."""
+    by_median = replace(settings, attackers=len(reports))
+    without_history = {site: replace(report, min_limits=Norms()) for site, report in reports.items()}
+    median = _reference_norms(reports, by_median)
+
+    multiples = {}
+    for site, limits in _site_limits(without_history, by_median).items():
+        norms = reports[site].norms
+        if median.parameters and norms.parameters > LARGE_NORM_FACTOR * limits.parameters:
+            multiples[site] = norms.parameters / median.parameters
+        elif median.batch_norm and norms.batch_norm > LARGE_NORM_FACTOR * limits.batch_norm:
+            multiples[site] = norms.batch_norm / median.batch_norm
+    return multiples
 
 
 def mean_limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:

@@ -203,12 +203,21 @@ def _print_site_findings(
         click.echo(format_warning(warning), err=True)
 
 
+def _list_rounds(rounds: Sequence[int]) -> str:
+    noun = "rounds" if len(rounds) > 1 else "round"
+    numbers = ", ".join(map(str, rounds))
+    return f"{noun} {numbers}"
+
+
 def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[str]:
     for site, name in site_names.items():
         if rounds := events.limited.get(site):
-            numbers = ", ".join(map(str, rounds))
-            noun = "rounds" if len(rounds) > 1 else "round"
-            yield f"Scaled down the oversized update of {name} in {noun} {numbers}"
+            yield f"Scaled down the update of {name} in {_list_rounds(rounds)} (aggregation.norm_limit)"
+        if rounds := events.large.get(site):
+            yield (
+                f"The update of {name} was far larger than the others in {_list_rounds(rounds)}. Either its data "
+                "differs, or it has a fault. It counted in full."
+            )
         if reason := events.rejected.get(site):
             yield f"Rejected the update of {name}: {reason}"
         if evidence := events.outliers.get(site):

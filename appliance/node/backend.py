@@ -40,7 +40,7 @@ from appliance.node.status.membership import (
     trust_notice,
 )
 from appliance.node.status.model_views import lineage_view
-from appliance.node.status.study_details import find_source_settings, residuals_view, study_details
+from appliance.node.status.study_details import residuals_view, study_details, with_source
 from appliance.node.status.study_views import displayed_origins
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
@@ -275,8 +275,8 @@ class Backend:
 
         shared = study_details(view, state, residuals, find_ancestry(states, state))
         coverage = self._variants.coverage_of(state)
-        source_settings = find_source_settings(state, states.values())
-        return msgspec.structs.replace(shared, variant_error=coverage.error, source_settings=source_settings)
+        details = with_source(shared, state, states.values())
+        return msgspec.structs.replace(details, variant_error=coverage.error)
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""

@@ -212,13 +212,22 @@ class SiteReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
         samples: the site's number of training samples.
         metrics: the metrics of the round's base model on the site's validation set; None if the site can't share any.
         norms: the norms of the site's update before any limit is applied, rounded up.
-        min_limits: the norm limits that the site retains from its previous round. The leader fills them in.
+        min_limits: the norm limits that the site retains from its previous round, or else ``norms`` if the study has
+            no norm limit. The leader fills them in.
     """
 
     samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
     metrics: Metrics | None = None
     norms: Norms = Norms()
     min_limits: Norms = Norms()
+
+
+class LimitedRounds(Struct, frozen=True, forbid_unknown_fields=True):
+    """The rounds in which a site's update was scaled down: their number, and the first and last version of them."""
+
+    count: int
+    first: Version
+    last: Version
 
 
 SiteReports = Annotated[dict[NodeName, SiteReport], Meta(max_length=1000)]

@@ -226,8 +226,7 @@ class Aggregation(Section, frozen=True):
     Attributes:
         strategy: ``mean`` is FedAvg, as in Behera et al. It and the server optimizers (``fedavgm``, ``fedadam``,
             ``fedyogi``) trust every update. The others tolerate up to ``attackers`` poisoned updates.
-        attackers: the number of poisoned updates per round to tolerate. The robust strategies use it, and so do
-            the norm limits of ``privacy.site_metrics``, which 0 disables.
+        attackers: the number of poisoned updates per round that a robust strategy or ``norm_limit`` tolerates.
         most_samples: an update that claims more training samples than this is rejected.
         server_learning_rate: the server optimizer's step size; None selects the strategy's default.
         momentum: the decay rate of the server optimizer's first moment (beta 1).
@@ -235,6 +234,8 @@ class Aggregation(Section, frozen=True):
         tau: added to the square root of the second moment. Smaller values make the per-parameter steps more adaptive.
         most_drop: the cluster rolls back to the best model if a new one is worse by more than this, in the metric
             ``rounds.watch``. 1 disables automatic rollback.
+        norm_limit: whether a site scales down an update whose norm is far above the others', even if it is honest.
+            It needs ``privacy.site_metrics``.
     """
 
     strategy: StrategyName = "mean"
@@ -245,6 +246,7 @@ class Aggregation(Section, frozen=True):
     second_momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.99
     tau: Annotated[float, Meta(ge=1e-9, le=1)] = 1e-3
     most_drop: Annotated[float, Meta(ge=0, le=1)] = 0.1
+    norm_limit: bool | UnsetType = UNSET
 
     @property
     def spec(self) -> StrategySpec:

@@ -68,6 +68,13 @@ class Study(Section, frozen=True, dict=True):
         """Whether the updates of the last training round, if any, are weights."""
         return self.sums_weights(self.rounds.last or LDA_ROUNDS + 1)
 
+    @property
+    def has_norm_limit(self) -> bool:
+        """Whether the study asks for a norm limit, and has the settings under which one can act."""
+        if not self.aggregation.norm_limit or not self.aggregation.attackers:
+            return False
+        return self.privacy.shares_site_metrics and self.trains_weights
+
     def sums_weights(self, study_round: int) -> bool:
         """Return whether the updates of a training round are weights, rather than sums."""
         if self.computes_last_layer:

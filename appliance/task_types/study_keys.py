@@ -62,9 +62,16 @@ _NEEDS_UPDATES = KeyRule(
     holds=lambda study: study.is_evaluation_only,
 )
 _NEEDS_DEFENCE = KeyRule(
-    text='has no effect without a robust aggregation.strategy or privacy.site_metrics = "shared"; this study tolerates '
-    "no poisoned update",
-    holds=lambda study: not study.aggregation.spec.is_robust and not study.privacy.shares_site_metrics,
+    text="has no effect without a robust aggregation.strategy or aggregation.norm_limit; this study tolerates no "
+    "poisoned update",
+    holds=lambda study: (
+        study.aggregation.attackers > study.aggregation.tolerated_attackers and not study.has_norm_limit
+    ),
+)
+_LIMITS_NOTHING = KeyRule(
+    text='has no effect unless the study trains weights, with privacy.site_metrics = "shared" and '
+    "aggregation.attackers above 0",
+    holds=lambda study: bool(study.aggregation.norm_limit) and not study.has_norm_limit,
 )
 _NEEDS_PROPORTION = KeyRule(
     text="has no effect on the metric in rounds.watch, for which a model is rolled back once it is no better than the "
@@ -161,6 +168,7 @@ STUDY_KEYS: KeyRules = {
     "rounds.rows": ALWAYS_APPLIES,
     "aggregation.strategy": (_NEEDS_UPDATES,),
     "aggregation.attackers": (_NEEDS_DEFENCE,),
+    "aggregation.norm_limit": (NEEDS_TRAINING, _LIMITS_NOTHING),
     "aggregation.most_samples": ALWAYS_APPLIES,
     "aggregation.server_learning_rate": (NEEDS_TRAINING,),
     "aggregation.momentum": (NEEDS_TRAINING,),

@@ -44,4 +44,5 @@ class Trees(Tabular):
         rules["task.options.trees"] = (_NEEDS_USE, _NO_DEPTH)
         rules["training.seed"] = (_NOT_SEEDED,)
         rules["aggregation.attackers"] = (_NO_NORM_LIMITS,)
+        rules["aggregation.norm_limit"] = (_NO_NORM_LIMITS,)
         return rules

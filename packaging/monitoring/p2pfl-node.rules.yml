@@ -98,12 +98,12 @@ groups:
           description: "p2pfl-node status shows the last reason. Remove the cause, then run p2pfl-node study resume {{ $labels.study }}."
 
       - alert: P2pflSiteStandsApart
-        expr: max by (job, study, sites) (p2pfl_study_problem{kind=~"update-limited|metrics-outlier"})
+        expr: max by (job, study, sites) (p2pfl_study_problem{kind=~"large-update|update-limited|metrics-outlier"})
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The updates or metrics of {{ $labels.sites }} stand apart in the study {{ $labels.study }}"
-          description: "Ask its operator to check its data and its code. p2pfl-node study show {{ $labels.study }} lists each site's results."
+          description: "Either its data differs, or it has a fault. Ask its operator to check its data and its code. p2pfl-node study show {{ $labels.study }} lists each site's results."
 
       - alert: P2pflFault
         expr: p2pfl_fault{part!="certificate"} == 1

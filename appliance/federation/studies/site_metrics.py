@@ -2,6 +2,9 @@
 
 A site's vote is derived from its reports: it compares a model with the best one on its own validation set. A verdict
 needs more than half of the sites that can compare the two, and at least f + 1 if that many report metrics.
+
+A majority alone would shut out a site whose data differs. So a model that one site finds better is not rolled back, and
+a majority need only tolerate a model with a large gain (``trade_off``). Neither holds in a study with a norm limit.
 """
 
 from collections.abc import Collection
@@ -10,12 +13,14 @@ from dataclasses import dataclass
 from msgspec import Struct
 from msgspec.structs import replace
 
+from appliance.aggregation.norm_limits import limited_sites
 from appliance.common.ids import NodeName, Version
 from appliance.common.quorum import max_byzantine
 from appliance.federation.studies.best_model import beats_baseline, is_much_worse
+from appliance.federation.studies.trade_off import has_large_pooled_gain, is_tolerable
 from appliance.protocol.metric_noise import MetricNoise
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
-from appliance.protocol.model_metadata import MAX_LOSS, Metrics, SiteReport
+from appliance.protocol.model_metadata import MAX_LOSS, LimitedRounds, Metrics, SiteReport
 from appliance.protocol.study import Study
 
 RETAINED_REPORTS = 200
@@ -48,12 +53,14 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         reference: the metrics of the best model, at the sites that have evaluated it.
         untrained: each site's metrics of the untrained initial model.
         peaks: with noisy metrics, each site's best ``reference`` so far.
+        limited: the rounds that ``reports`` no longer has in which a site's update was scaled down. From protocol 8.
     """
 
     reports: dict[Version, dict[NodeName, SiteReport]] = {}
     reference: dict[NodeName, Metrics] = {}
     untrained: dict[NodeName, Metrics] = {}
     peaks: dict[NodeName, Metrics] = {}
+    limited: dict[NodeName, LimitedRounds] = {}
 
     @property
     def recent(self) -> tuple[dict[NodeName, SiteReport], ...]:
@@ -69,6 +76,28 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         retained_versions = {*recent, best}
         retained = {version: rounds[version] for version in rounds if version in retained_versions}
         return replace(self, reports=retained)
+
+    def with_limits_of(self, earlier: "SiteHistory", study: Study) -> "SiteHistory":
+        """Record where the norm limit has acted in the rounds whose reports were dropped since ``earlier``."""
+        dropped = earlier.reports.keys() - self.reports.keys()
+        return replace(self, limited=earlier._count_limited(dropped, study))
+
+    def limited_rounds(self, study: Study) -> dict[NodeName, LimitedRounds]:
+        """Return all rounds in which the norm limit is known to have acted, by site."""
+        return self._count_limited(self.reports, study)
+
+    def _count_limited(self, bases: Collection[Version], study: Study) -> dict[NodeName, LimitedRounds]:
+        """Return ``limited`` with the rounds that started from these versions."""
+        limited = dict(self.limited)
+        for base in sorted(bases):
+            reports = study.of_training_sites(self.reports[base])
+            version = base + 1
+            for site in limited_sites(reports, study.aggregation):
+                known = limited.get(site, LimitedRounds(count=0, first=version, last=version))
+                first = min(known.first, version)
+                last = max(known.last, version)
+                limited[site] = LimitedRounds(count=known.count + 1, first=first, last=last)
+        return limited
 
     def with_untrained(self, reports: dict[NodeName, SiteReport]) -> "SiteHistory":
         """Record an evaluation of the untrained model. A site's earlier evaluation takes precedence."""
@@ -156,12 +185,35 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             votes_needed = max(votes_needed, max_faulty + 1)
 
         may_be_better = has_improved or is_constant
-        return Vote(
-            is_better=may_be_better and better_votes >= votes_needed,
-            is_much_worse=worse_votes >= votes_needed,
-            voters=len(references),
-            worse=worse_votes,
-        )
+        is_better = may_be_better and better_votes >= votes_needed
+        calls_for_rollback = worse_votes >= votes_needed
+        if not study.has_norm_limit and self._serves_a_site(metrics, study.rounds.monitored_metric):
+            is_better = is_better or self._is_trade_off(metrics, study.rounds.monitored_metric, votes_needed)
+            calls_for_rollback = False
+        return Vote(is_better=is_better, is_much_worse=calls_for_rollback, voters=len(references), worse=worse_votes)
+
+    def _serves_a_site(self, metrics: dict[NodeName, Metrics], monitored: MetricSpec) -> bool:
+        """Return whether some site has a lower loss than with the best model, and no worse a monitored metric."""
+        for site in metrics.keys() & self.reference.keys():
+            current = metrics[site]
+            best = self.reference[site]
+            metric = _informative_metric(monitored, current, best)
+            if current.loss < best.loss and _gain(metric, current, best) >= 0:
+                return True
+        return False
+
+    def _is_trade_off(self, metrics: dict[NodeName, Metrics], monitored: MetricSpec, votes_needed: int) -> bool:
+        """Return whether a model is much better over all sites, and enough sites for a verdict tolerate it."""
+        if not has_large_pooled_gain(metrics, self.reference, monitored):
+            return False
+
+        evaluations = [self.reference, *map(_site_metrics, self.reports.values())]
+        tolerant_sites = 0
+        for site in metrics.keys() & self.reference.keys():
+            earlier = [by_site[site] for by_site in evaluations if site in by_site]
+            if is_tolerable(metrics[site], earlier, monitored):
+                tolerant_sites += 1
+        return tolerant_sites >= votes_needed
 
     def _compare_at_site(
         self, site: NodeName, current: Metrics, best: Metrics, study: Study, noise: MetricNoise | None

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.norm_limits import limited_sites
+from appliance.aggregation.norm_limits import large_norms, limited_sites
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.errors import OperatorError
@@ -142,8 +142,11 @@ class SimulatedLeader:
 
         if secure_sum.reports:
             training_reports = plan.study.of_training_sites(secure_sum.reports)
-            for site in limited_sites(training_reports, plan.study.aggregation):
+            limited = limited_sites(training_reports, plan.study.aggregation)
+            for site in limited:
                 self.events.limited.setdefault(site, []).append(round_)
+            for site in large_norms(training_reports, plan.study.aggregation).keys() - limited:
+                self.events.large.setdefault(site, []).append(round_)
 
         try:
             decoded = secure_sum.decode(self._behavior)

@@ -2,13 +2,16 @@
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
+from appliance.aggregation.norm_limits import has_norm_limits
 from appliance.common.errors import OperatorError
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import Ancestry, StudyState
 from appliance.node.status.data_rows import training_sites_by_start
 from appliance.protocol.study import Study
-from appliance.sdk.views.studies import ResidualsView, StudyDetails, StudyView
+from appliance.sdk.views.studies import NormLimitView, ResidualsView, StudyDetails, StudyView
 from appliance.study_setup.study_file import render_study
 from appliance.task_types.registry import task_type
 
@@ -35,15 +38,35 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         terms=state.progress.terms,
         source_study=None if origin is None else origin.study,
         source_version=None if origin is None else origin.version,
+        norm_limit=norm_limit_view(state),
     )
 
 
-def find_source_settings(state: StudyState, studies: Iterable[StudyState]) -> Study | None:
-    """Return ``StudyDetails.source_settings``. The digest identifies them, because a name can be used again."""
+def norm_limit_view(state: StudyState) -> NormLimitView | None:
+    """Return what a norm limit did in a study; None if it had none."""
+    study = state.study
+    history = state.progress.sites
+    sites = history.limited_rounds(study)
+    if study.has_norm_limit:
+        return NormLimitView(sites=sites)
+
+    # A stored study had a limit without the key, and kept only the reports of its latest rounds.
+    training_reports = map(study.of_training_sites, history.reports.values())
+    had_limits = any(has_norm_limits(reports, study.aggregation) for reports in training_reports)
+    if not sites and not had_limits:
+        return None
+    return NormLimitView(sites=sites, is_complete=len(history.reports) >= state.trained_rounds)
+
+
+def with_source(details: StudyDetails, state: StudyState, studies: Iterable[StudyState]) -> StudyDetails:
+    """Add how an evaluation's model was trained. The digest identifies its study, because a name can be used again."""
     origin = state.progress.origin
     if origin is None or not state.study.is_evaluation_only:
-        return None
-    return next((other.study for other in studies if other.digest == origin.study_digest), None)
+        return details
+    for source in studies:
+        if source.digest == origin.study_digest:
+            return replace(details, source_settings=source.study, norm_limit=norm_limit_view(source))
+    return details
 
 
 def residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:

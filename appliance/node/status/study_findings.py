@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.aggregation.model_description import unknown_roles_warning
-from appliance.aggregation.norm_limits import limited_sites
+from appliance.aggregation.norm_limits import large_norms, limited_sites
 from appliance.common.ids import Version
 from appliance.common.problems import Problem
 from appliance.common.problems import studies as table
@@ -21,7 +21,7 @@ from appliance.task_types.registry import task_type
 from appliance.task_types.script import Script
 
 RECENT_ROUNDS = 3
-"""A limited update is reported for this many rounds. Missing metrics are reported after this many rounds."""
+"""A limited or very large update is reported for this many rounds, and missing metrics after as many."""
 DIVERGED_LOSS = MAX_LOSS / 1000
 """A NaN counts as ``MAX_LOSS``. The pooled loss exceeds this even if only a small site reports one."""
 
@@ -108,19 +108,25 @@ def _latest_rollback_reason(state: StudyState) -> str:
 
 
 def _site_problems(state: StudyState) -> Iterator[ProblemView]:
-    """Yield a problem for each site whose update was limited recently, or whose metrics are outliers."""
+    """Yield a problem for each site whose update was limited or very large recently, or whose metrics are outliers."""
     name = state.study.name
     history = state.progress.sites
 
     limited = {}  # for each site, the latest version at which its update was limited
+    large = {}  # likewise, with the norm as a multiple of the median
     recent_versions = sorted(history.reports)[-RECENT_ROUNDS:]
     for version in recent_versions:
         reports = state.study.of_training_sites(history.reports[version])
         for site in limited_sites(reports, state.study.aggregation):
             limited[site] = version
+        for site, multiple in large_norms(reports, state.study.aggregation).items():
+            large[site] = version, multiple
 
     for site, version in sorted(limited.items()):
         yield report(table.UPDATE_LIMITED, node=site, study=name, version=version)
+    for site, (version, multiple) in sorted(large.items()):
+        if site not in limited:
+            yield report(table.LARGE_UPDATE, node=site, study=name, version=version, multiple=f"{multiple:,.0f}")
     for site, reason in find_outliers(history, state.study).items():
         yield report(table.METRICS_OUTLIER, node=site, study=name, reason=reason)
 
@@ -242,7 +248,7 @@ def _report_notes(state: StudyState, members: int) -> Iterator[str]:
 
     settings = state.study.aggregation
     needed_for_limits = 2 * settings.attackers + 1
-    if len(reports) < needed_for_limits:
+    if settings.norm_limit and len(reports) < needed_for_limits:
         yield (
             f"The norm limits need {needed_for_limits} sites for aggregation.attackers = "
             f"{settings.attackers}, and the last round had {len(reports)}."

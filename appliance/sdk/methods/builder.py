@@ -45,6 +45,8 @@ def _model_facts(details: StudyDetails, task: Methods) -> Iterator[Fact]:
     else:
         yield from task.model
         yield from model.training_facts(study)
+    if details.norm_limit is not None:
+        yield "Norm limit", model.describe_norm_limit(details.norm_limit)
 
     if study.task.threshold is not None:
         yield "Decision threshold", f"{study.task.threshold:g}"

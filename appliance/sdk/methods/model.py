@@ -7,6 +7,7 @@ from appliance.protocol.settings import Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.study_kind import LDA_ROUNDS
 from appliance.sdk.views.methods import Fact
+from appliance.sdk.views.studies import NormLimitView
 from appliance.task_types.image_options import ImageOptions, has_batch_norm
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import Options
@@ -95,6 +96,23 @@ def _describe_aggregation(settings: Aggregation) -> str:
     if settings.strategy == "fedavgm":
         return f"weighted mean with a server momentum of {settings.momentum:g} (FedAvgM)"
     return "weighted mean (FedAvg)" if settings.strategy == "mean" else settings.strategy
+
+
+def describe_norm_limit(limit: NormLimitView) -> str:
+    """Return whose updates a norm limit has scaled down, and in which rounds."""
+    parts = []
+    for site, rounds in sorted(limit.sites.items()):
+        if rounds.count == 1:
+            parts.append(f"{site} in 1 round (version {rounds.first})")
+        else:
+            parts.append(f"{site} in {rounds.count:,} rounds (versions {rounds.first} to {rounds.last})")
+
+    text = "it scaled down no update"
+    if parts:
+        text = f"it scaled down the update of {', and of '.join(parts)}, before the aggregation"
+    if limit.is_complete:
+        return text
+    return f"in the latest rounds, {text}; what it did earlier is not recorded"
 
 
 def _describe_initial(initial: str) -> str:

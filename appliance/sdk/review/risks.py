@@ -160,10 +160,11 @@ def result_risks(study: Study) -> Iterator[str]:
         yield f"{_NO_NORM_LIMITS}. One faulty site can ruin the model or falsify its metrics."
     elif study.kind.sums_histograms:
         yield f"{_NO_NORM_LIMITS}, because it trains trees."
-    elif not study.aggregation.attackers:
-        yield f"{_NO_NORM_LIMITS} (aggregation.attackers = 0), so one faulty site can ruin the model."
+    elif not study.has_norm_limit:
+        yield f"{_NO_NORM_LIMITS} (aggregation.norm_limit), so one faulty site can ruin the model."
     elif study.trains_weights:
         yield "The size of each update is limited, but within that limit a dishonest site can bias the model."
+        yield "The limit can't tell a fault from different data, so the model may not learn what only one site has."
 
     text = "A site that overstates its number of rows gains influence on the model"
     cap = study.aggregation.most_samples
@@ -236,5 +237,7 @@ def _rollback_risks(study: Study) -> Iterator[str]:
         yield "The sites share no metrics, so no model is selected as the best, or rolled back automatically."
     elif study.aggregation.most_drop == 1:
         yield "A worse model is not rolled back automatically (aggregation.most_drop)."
+    elif study.privacy.shares_site_metrics and not study.has_norm_limit:
+        yield "A worse model is not rolled back automatically if one site reports that it is better there."
     elif study.privacy.epsilon is None:
         yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."

@@ -79,7 +79,7 @@ def _unusual_training(study: Study) -> Iterator[str]:
 
     if study.is_endless:
         yield "It has no last round, and trains until it is stopped."
-    if not study.aggregation.attackers and not study.kind.sums_histograms:
-        yield "One faulty site can ruin the model (attackers = 0)."
+    if study.has_norm_limit:
+        yield "A site whose data differs may be scaled down (norm_limit)."
     if study.aggregation.most_drop == 1 and not isinstance(task_type(study.task), Script):
         yield "A worse model is never rolled back (most_drop = 1)."

@@ -70,7 +70,7 @@ def test_noise_in_a_last_round_that_no_message_shows_is_refused(tmp_path):
 def test_server_momentum_is_identified_and_simulated(tmp_path):
     assert new(tmp_path, "FedAvgM")[0] == 0
     text = (tmp_path / "app.toml").read_text()
-    expected = {"strategy": "fedavgm", "server_learning_rate": 0.7, "momentum": 0.6, "most_drop": 1.0, "attackers": 0}
+    expected = {"strategy": "fedavgm", "server_learning_rate": 0.7, "momentum": 0.6, "most_drop": 1.0}
     assert tomllib.loads(text)["aggregation"] == expected
     sites = [part for site in range(3) for part in ("--node-config", f"partition-id={site}")]
     (tmp_path / "app.toml").write_text(text.replace('sites = ["a", "b", "c", "d"]', ""))

@@ -57,7 +57,7 @@ UNUSUAL = {
     "task.kind": (NETWORK, "analysis"),
     "task.options": (analysis(), analysis(REGRESSION | {"site_estimates": True}).task.options),
     "rounds.last": (NETWORK, None),
-    "aggregation.attackers": (NETWORK, 0),
+    "aggregation.norm_limit": (changed(NETWORK, "privacy.site_metrics", "shared"), True),
     "aggregation.most_drop": (NETWORK, 1.0),
     "delivery.window_s": (changed(NETWORK, "privacy.exchange", "sealed"), 0.0),
     "privacy.exchange": (NETWORK, "sealed"),
@@ -84,7 +84,7 @@ ONLY_IN_SETTINGS = {
     "training.": "learning_rate epochs batch_size proximal seed steps weight_decay adam_epsilon input_l1 schedule "
     "warmup_rounds",
     "rounds.": "patience deadline_s interval_s watch better grace_s max_training_s",
-    "aggregation.": "strategy most_samples server_learning_rate momentum second_momentum tau",
+    "aggregation.": "strategy attackers most_samples server_learning_rate momentum second_momentum tau",
     "delivery.": "mode compression",
     "privacy.": "lying",
 }

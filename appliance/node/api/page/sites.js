@@ -54,6 +54,7 @@ function siteWarning(study, site, training) {
   const hasProblem = (kind) => study.problems.some((problem) => problem.kind === kind && problem.node === site);
   const warnings = [];
   if (training?.limited || hasProblem("update-limited")) warnings.push("update scaled down");
+  if (hasProblem("large-update")) warnings.push("large update: different data, or a fault");
   if (hasProblem("metrics-outlier")) warnings.push("metrics stand apart");
   return warnings.join(", ");
 }

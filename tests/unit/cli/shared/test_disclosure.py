@@ -90,8 +90,8 @@ def test_repetition_warning_ignores_the_threshold() -> None:
 @pytest.mark.parametrize(
     ("privacy", "aggregation", "is_unlimited"),
     [
-        (SHARED, Aggregation(), False),
-        (SHARED, Aggregation(attackers=0), True),
+        (SHARED, Aggregation(norm_limit=True), False),
+        (SHARED, Aggregation(), True),
         (ROUNDED, Aggregation(), True),
         (Privacy("sealed"), Aggregation(), True),
         (Privacy("sealed"), Aggregation("median"), False),

@@ -88,11 +88,17 @@ def test_most_samples_caps_the_weights(privacy) -> None:
     assert round_.model()["weight"] == pytest.approx(104 / 200)
 
 
+def test_update_far_above_the_others_counts_in_full_by_default():
+    updates = [({"weight": np.array([value], np.float32)}, 10) for value in (1, 1, 100)]
+    round_ = PlainSum({"weight": np.zeros(1, np.float32)}, updates, SHARED)
+    assert round_.model()["weight"] == pytest.approx(34)
+
+
 def test_only_the_oversized_part_of_an_update_is_scaled_down_to_its_limit() -> None:
     def model(weight: float, variance: float):
         return {"weight": np.array([weight], np.float32), "running_var": np.array([variance], np.float32)}
 
-    round_ = PlainSum(model(0, 0), [(model(1, 64), 10), (model(1, 64), 10), (model(100, 64), 10)], SHARED)
+    round_ = PlainSum(model(0, 0), [(model(1, 64), 10), (model(1, 64), 10), (model(100, 64), 10)], SHARED, aggregation=Aggregation(norm_limit=True))
     assert limited_sites(round_.reports, Aggregation()) == ["node2"]
     limit = allowed_norms(round_.reports, Aggregation())["node2"].parameters
     assert limit < 10
@@ -105,7 +111,7 @@ def test_batch_counter_neither_hides_an_oversized_update_nor_is_scaled_down() ->
         ({"norm.num_batches_tracked": np.array(700, np.float32), "weight": np.full(4, change, np.float32)}, 100)
         for change in (1e-3, 1e-3, 0.1)
     ]
-    round_ = PlainSum(base, updates, SHARED)
+    round_ = PlainSum(base, updates, SHARED, aggregation=Aggregation(norm_limit=True))
     model = round_.model(round_.total())
     assert limited_sites(round_.reports, Aggregation()) == ["node2"]
     assert model["norm.num_batches_tracked"] == 700

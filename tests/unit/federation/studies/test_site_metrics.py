@@ -1,4 +1,4 @@
-"""The sites' vote: no f sites can choose the best model or force a rollback, and a majority can."""
+"""The sites' vote: no f sites can choose a bad model or force a rollback, and a majority can."""
 
 import random
 import sys
@@ -7,11 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.federation.studies.site_metrics import RETAINED_REPORTS, SiteHistory, Vote
-from appliance.protocol.model_metadata import MAX_SAMPLES, Metrics, SiteReport
-from appliance.protocol.settings import Rounds, Training
+from appliance.protocol.model_metadata import MAX_SAMPLES, LimitedRounds, Metrics, Norms, SiteReport
+from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
 from appliance.protocol.study import Study
 
 STUDY = Study("s")
+LIMITED = Study("s", aggregation=Aggregation(norm_limit=True), privacy=Privacy("sum", site_metrics="shared"))
 BEST, BETTER, WORSE = Metrics(0.8, 0.5, 1000), Metrics(0.85, 0.4, 1000), Metrics(0.2, 2.0, 1000)
 
 
@@ -36,13 +37,13 @@ def history(*metrics: Metrics | None) -> SiteHistory:
     ],
 )
 def test_verdict_needs_a_majority_of_the_sites_that_can_compare_and_more_than_f(metrics, vote) -> None:
-    assert history(*[BEST] * 4).vote(reports(*metrics), STUDY, 4) == vote
+    assert history(*[BEST] * 4).vote(reports(*metrics), LIMITED, 4) == vote
 
 
 def test_loss_breaks_ties_if_some_site_improves() -> None:
     tied, sites = replace(BEST, loss=0.4), history(*[BEST] * 4)
     assert sites.vote(reports(BETTER, tied, tied, BEST), STUDY, 4).is_better
-    assert not sites.vote(reports(tied, tied, tied, tied), STUDY, 4).is_better
+    assert not sites.vote(reports(*[replace(BEST, loss=0.49)] * 4), STUDY, 4).is_better
 
 
 def test_loss_decides_while_the_monitored_metric_is_constant() -> None:
@@ -69,8 +70,9 @@ def test_site_without_the_monitored_metric_votes_by_the_loss() -> None:
 
 
 @pytest.mark.parametrize("watch", ["accuracy", "loss", "auroc"])
-def test_f_sites_can_neither_choose_the_best_model_nor_force_a_rollback(watch: str) -> None:
-    rng, study = random.Random(0), Study("s", rounds=Rounds(watch=watch))
+@pytest.mark.parametrize("settings", [STUDY, LIMITED], ids=["default", "limited"])
+def test_f_sites_can_neither_choose_a_bad_model_nor_force_a_rollback(watch: str, settings: Study) -> None:
+    rng, study = random.Random(0), replace(settings, rounds=Rounds(watch=watch))
 
     def lie() -> Metrics:
         loss = rng.choice([-sys.float_info.max, 0.0, sys.float_info.max])
@@ -89,8 +91,56 @@ def test_f_sites_can_neither_choose_the_best_model_nor_force_a_rollback(watch: s
         sites = sites.with_untrained(untrained)
         vote = sites.vote(reports(*(lie() for _ in range(faulty)), *current), study, members)
         if any(current):
-            assert not vote.is_better
             assert not vote.is_much_worse
+            assert not (study.has_norm_limit and vote.is_better)
+            ruined = [WORSE if metrics else None for metrics in current]
+            assert not sites.vote(reports(*(lie() for _ in range(faulty)), *ruined), study, members).is_better
+
+
+UNSERVED, SERVED = Metrics(0.0, 8.0, 1000, usual=0.5), Metrics(0.7, 0.9, 1000, usual=0.5)
+SLIGHTLY_WORSE = Metrics(0.78, 0.6, 1000)
+
+
+@pytest.mark.parametrize("watch", ["accuracy", "loss"])
+def test_model_that_learns_a_differing_site_becomes_the_best_unless_the_study_has_a_norm_limit(watch):
+    sites = history(BEST, BEST, BEST, UNSERVED).with_untrained(reports(*[replace(BEST, loss=0.51)] * 3, UNSERVED))
+    current = reports(*[SLIGHTLY_WORSE] * 3, SERVED)
+
+    vote = sites.vote(current, replace(STUDY, rounds=Rounds(watch=watch)), 4)
+    limited_vote = sites.vote(current, replace(LIMITED, rounds=Rounds(watch=watch)), 4)
+
+    assert (vote.is_better, vote.is_much_worse) == (True, False)
+    assert (limited_vote.is_better, limited_vote.is_much_worse) == (False, watch == "loss")
+
+
+def test_model_that_only_one_site_prefers_is_neither_rolled_back_nor_the_best():
+    vote = history(BEST, BEST, BEST, UNSERVED).vote(reports(WORSE, WORSE, WORSE, SERVED), STUDY, 4)
+    assert vote == Vote(False, False, 4, 3)
+
+
+def test_model_that_is_worse_everywhere_is_rolled_back():
+    assert history(*[BEST] * 4).vote(reports(*[WORSE] * 4), STUDY, 4).is_much_worse
+
+
+def test_small_pooled_gain_does_not_overrule_the_majority():
+    current = reports(*[replace(BEST, loss=0.51)] * 3, replace(BETTER, loss=0.4))
+    assert not history(*[BEST] * 4).vote(current, STUDY, 4).is_better
+
+
+def test_tolerated_losses_do_not_add_up():
+    sites = history(*[Metrics(0.72, 0.6, 1000)] * 3, UNSERVED)
+    current = reports(*[Metrics(0.64, 0.7, 1000)] * 3, SERVED)
+    assert sites.vote(current, STUDY, 4).is_better
+    assert not sites.with_reports(1, reports(BEST, BEST, BEST, UNSERVED), best=2).vote(current, STUDY, 4).is_better
+
+
+def test_limited_rounds_stay_on_record_when_their_reports_are_dropped():
+    round_ = {f"node{number}": SiteReport(100, norms=Norms(1 if number else 64)) for number in range(40)}
+    sites = SiteHistory()
+    for version in range(12):
+        sites = sites.with_reports(version, round_, best=2).with_limits_of(sites, LIMITED)
+    assert len(sites.reports) == 6
+    assert sites.limited_rounds(LIMITED) == {"node0": LimitedRounds(count=12, first=1, last=12)}
 
 
 def test_f_sites_cannot_switch_off_the_vote_by_omitting_metrics() -> None:
