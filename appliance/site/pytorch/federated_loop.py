@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site.client import Site
+from appliance.site.data_check import await_data_check
 from appliance.site.own_model import PersonalReport
 from appliance.site.payloads import to_count
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
@@ -90,6 +91,8 @@ class FederatedLoop:
         """The global model with which the trainer has last got the tensors of ``local``."""
         self._state_round: int | None = None
         """The saved round whose state the kept objects have; None if they have another."""
+        self._submitted_round: int | None = None
+        """The latest round that this process has trained to its end."""
         self._own_buffers = self._module.copy_statistics()
         """The buffers as the script built them, until a round has shown which of them training changes."""
         self._reported_at = 0.0
@@ -174,6 +177,7 @@ class FederatedLoop:
         works = () if has_restarted_after_study else self._works(membership)
         for work in works:
             round_ = Round.of_work(work)
+            self._await_data_check(round_)
             self._compare_scripts(round_.script or self._script)
             if self._script.local and work.study["initial"]:
                 self._notices.add(
@@ -202,6 +206,16 @@ class FederatedLoop:
 
         if self._work is None:
             raise OperatorError(f"the study {membership.study} has ended without work that this script could do")
+
+    def _await_data_check(self, round_: Round) -> None:
+        """Let the trainer restart this script if its data has changed. Nothing of the work is done or charged yet."""
+        if self._state_round is not None:
+            self._submitted_round = self._state_round
+
+        # The difference between two updates of one round would reveal the changed rows.
+        is_repeated = round_.trains and round_.number == self._submitted_round
+        if not self._kept.is_empty and not is_repeated:
+            await_data_check()
 
     def _check_work(self, work: Work) -> None:
         if work.study["privacy"]["epsilon"] is not None:

@@ -13,7 +13,9 @@ from appliance.tables.staging import is_staging_name
 
 _MAX_HASHED_FILES = 2000
 _MAX_HASHED_BYTES = 2**31
-_NO_DATA_SUFFIXES = (".log", ".lock", "Thumbs.db")
+_SYSTEM_SUFFIXES = (".lock", "Thumbs.db")
+"""Files that hold no data for any program."""
+_NO_DATA_SUFFIXES = (".log", *_SYSTEM_SUFFIXES)
 _OUTPUT_SUFFIXES = (".cache", ".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npy", ".npz", ".h5", ".json")
 """Files that programs leave among tables and images."""
 
@@ -29,6 +31,7 @@ class FileSnapshot:
         staging: the directories of unfinished exports.
         changed_at: the wall time of the latest change of a file or directory.
         ignored_suffixes: those of the entries that are left out of directories.
+        has_omissions: whether ``add`` has left out a root, because it has too many files.
     """
 
     roots: tuple[Path, ...]
@@ -37,11 +40,28 @@ class FileSnapshot:
     changed_at: float = field(default=0.0, compare=False)
     ignored_suffixes: tuple[str, ...] = _NO_DATA_SUFFIXES + _OUTPUT_SUFFIXES
     max_files: int = sys.maxsize
+    has_omissions: bool = False
 
     @property
     def is_truncated(self) -> bool:
         """Whether the listing has stopped at ``max_files``."""
         return len(self.files) >= self.max_files
+
+    def add(self, part: "FileSnapshot") -> None:
+        """Include the files of another snapshot, unless its listing is truncated."""
+        if part.is_truncated:
+            self.has_omissions = True
+            return
+        self.files.update(part.files)
+        self.staging.update(part.staging)
+        self.changed_at = max(self.changed_at, part.changed_at)
+
+    def change_time(self, path: str) -> int:
+        """Return a file's change time in nanoseconds; -1 if the snapshot lacks the file."""
+        if path not in self.files:
+            return -1
+        _, _, _, changed_ns = self.files[path]
+        return changed_ns
 
     def changed_files(self, other: "FileSnapshot") -> set[str]:
         """Return the files that differ, or that only one of the snapshots has."""
@@ -97,10 +117,24 @@ def take_full_snapshot(roots: Iterable[Path], max_files: int) -> FileSnapshot:
     return _fill(FileSnapshot(roots=tuple(roots), ignored_suffixes=_NO_DATA_SUFFIXES, max_files=max_files))
 
 
-def _fill(snapshot: FileSnapshot) -> FileSnapshot:
+def take_program_snapshot(root: Path, max_files: int, skipped: Iterable[Path]) -> FileSnapshot:
+    """Like ``take_snapshot``, but include files of any type, and leave out the directories ``skipped``."""
+    snapshot = FileSnapshot(roots=(root,), ignored_suffixes=_SYSTEM_SUFFIXES, max_files=max_files)
+    return _fill(snapshot, skipped)
+
+
+def _fill(snapshot: FileSnapshot, skipped: Iterable[Path] = ()) -> FileSnapshot:
+    skipped_identities = set()
+    for directory in skipped:
+        with contextlib.suppress(OSError):
+            status = directory.stat()
+            skipped_identities.add((status.st_dev, status.st_ino))
+
     for root in snapshot.roots:
-        visited: set[tuple[int, int]] = set()
+        visited = set(skipped_identities)
         with contextlib.suppress(OSError):  # the dataset's reader reports it
+            status = root.stat()
+            visited.discard((status.st_dev, status.st_ino))
             for parent in Path(os.path.realpath(root)).parents:  # a link to one of them would list unrelated files
                 status = parent.stat()
                 visited.add((status.st_dev, status.st_ino))

@@ -29,6 +29,10 @@ class ChangedDuringReadError(OperatorError):
     """What was read may be a mix of two exports."""
 
 
+class UnfinishedExportError(OperatorError):
+    """The files have not been complete for ``EXPORT_TIMEOUT_S``."""
+
+
 class DatasetWatch:
     """Compares a dataset's settings and files with those from which a session loads it.
 
@@ -46,7 +50,10 @@ class DatasetWatch:
         *,
         trainer_dir: Path | None = None,
         is_reread: bool = False,
+        list_files: Callable[[Data], FileSnapshot] | None = None,
     ) -> None:
+        """By default, the watch covers the files that a task's source reads."""
+        self._list_files = list_files or _list_source_files
         self.is_reread = is_reread
         self._former = None if trainer_dir is None else FormerTables(trainer_dir, name)
         self._name = name
@@ -64,8 +71,12 @@ class DatasetWatch:
         """The dataset's settings."""
         return self.datasets.get(self._name, Data())
 
+    def read_data(self) -> Data:
+        """Return the dataset's present settings. Raises OperatorError if node.toml is unusable."""
+        return self._read_datasets().get(self._name, Data())
+
     def _look(self) -> FileSnapshot:
-        return take_snapshot(_watched_paths(self.data))
+        return self._list_files(self.data)
 
     def has_changed(self) -> bool:
         """Return whether the data must be loaded again. Raises OperatorError if node.toml is unusable."""
@@ -94,7 +105,7 @@ class DatasetWatch:
         """Wait until the files are complete, and make them the ``snapshot``. Data that was loaded before is void.
 
         ``report`` gets a text for the site's status, which is empty during the usual short wait and at the end. It may
-        raise to end the wait. Raises OperatorError after ``EXPORT_TIMEOUT_S``.
+        raise to end the wait. Raises UnfinishedExportError after ``EXPORT_TIMEOUT_S``.
         """
         began_at = self._clock()
         changed: set[str] = set()
@@ -121,7 +132,7 @@ class DatasetWatch:
             waited_s = self._clock() - began_at
             if waited_s > EXPORT_TIMEOUT_S:
                 report("")
-                raise OperatorError(text)
+                raise UnfinishedExportError(text)
             report(text if waited_s > QUIET_S else "")
             sleep(POLL_INTERVAL_S)
 
@@ -162,6 +173,10 @@ class DatasetWatch:
                     f"the data {self._name} changed while it was read",
                     remedy="export it under another name and rename it, and let no task write to it",
                 )
+
+
+def _list_source_files(data: Data) -> FileSnapshot:
+    return take_snapshot(_watched_paths(data))
 
 
 def _watched_paths(data: Data) -> list[Path]:

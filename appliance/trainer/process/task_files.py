@@ -1,4 +1,4 @@
-"""Warns if a plug-in or a program may use old data. Its own files never cause a wait, a failure or a removal."""
+"""Warns if a plug-in may use old data. Its own files never cause a wait, a failure or a removal."""
 
 import logging
 import os
@@ -10,6 +10,9 @@ from appliance.trainer.datasets.file_snapshot import FileSnapshot, take_full_sna
 from appliance.trainer.process.dataset_watch import DatasetWatch
 
 MAX_FILES = 200_000
+TOO_MANY_FILES = (
+    f"This site's data has too many files to watch ({MAX_FILES:,} or more). Restart the trainer after each change."
+)
 _MAX_TIME_SHARE = 0.01
 
 log = logging.getLogger(__name__)
@@ -27,10 +30,7 @@ class TaskFiles:
         self._is_watching = not self._loaded.is_truncated
 
         if self._loaded.is_truncated:
-            self._warn(
-                f"This site's data has too many files to watch ({MAX_FILES:,} or more). "
-                "Restart the trainer after each change."
-            )
+            self._warn(TOO_MANY_FILES)
         if cache is not None and (path := self._find_older_file(cache)):
             self._warn(
                 f"The task's cache may hold old rows: {path} is older than this site's data. Remove the files "

@@ -1,8 +1,8 @@
-"""Reports changes of the data of a script or a Flower app, which reads its files when and how it likes."""
+"""Notices and reports changes of the data of a script or a Flower app, which reads its files when and how it likes."""
 
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import msgspec
@@ -11,18 +11,24 @@ from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.model_metadata import INITIAL_MODEL
-from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import Site
-from appliance.site.work_orders import WorkOrder
+from appliance.site.data_check import DATA_CHECK_VARIABLE
+from appliance.site.work_orders import SiteInfo, WorkOrder
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory
-from appliance.trainer.process.dataset_record import REVISIONS_DIR, count_revisions
+from appliance.trainer.process.dataset_record import REVISIONS_DIR, ProgramRevisions, count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
-from appliance.trainer.process.task_files import TaskFiles
+from appliance.trainer.programs.descendants import find_descendants
 from appliance.trainer.programs.package_versions import versions_to_report
+from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.program_files import ProgramFiles
+from appliance.trainer.programs.repeated_changes import RepeatedChanges
+from appliance.trainer.programs.site_customization import WRITE_LOG_VARIABLE
+from appliance.trainer.programs.write_log import WriteLogs, Writes, find_writable_files
 
 _MIN_INTERVAL_S = 1.0
 _MAX_INTERVAL_S = 60.0
@@ -46,19 +52,36 @@ _decoder = msgspec.msgpack.Decoder(_Record)
 class ProgramData:
     """The data of one run of a program. Raises OperatorError.
 
-    The program is not restarted after a change, because nothing would keep it from repeating a round on other rows.
+    A script that keeps its state asks for a check before each work, and is restarted if its data has changed. Any other
+    program would lose its state, so its site is only told.
     """
 
-    def __init__(self, trainer_dir: Path, order: WorkOrder, watch: DatasetWatch) -> None:
+    def __init__(
+        self,
+        trainer_dir: Path,
+        order: WorkOrder,
+        watch: DatasetWatch,
+        *,
+        skipped: Collection[Path] = (),
+        repeated: RepeatedChanges | None = None,
+    ) -> None:
+        """``skipped`` has directories that hold no data. ``repeated`` outlasts the runs of the study's program."""
         self._directory = trainer_dir
         self._study = order.study
         self._watch = watch
-        self._task_files = TaskFiles(watch)
         self._path = self._record_path(order.study)
         self._next_check_at = 0.0
         self._packages: dict[str, str] = {}
+        self._program: Program | None = None
+        self._write_logs: WriteLogs | None = None
+        self._claims_before_start = 0
+        self._is_restarted = False
+        self._answered_checks = 0
 
-        revision = self._count_revisions()
+        name = order.study.task.data
+        revisions = ProgramRevisions(trainer_dir, name, count_revisions(trainer_dir, name, watch.data, watch.snapshot))
+        self._files = ProgramFiles(revisions, watch.data, skipped, repeated or RepeatedChanges())
+        revision = self._files.revision
         self._record = _Record(started_at=None, revision=revision)
         if order.kind != INITIAL_MODEL:
             stored = read_or_default(self._record, self._path, _MAGIC, _decoder.decode)
@@ -71,25 +94,96 @@ class ProgramData:
         elif revision >= 0:
             self._save()
 
-    def check(self) -> DataReport:
-        """Look at the files. A run counts one change at most, because the program itself may keep writing them."""
-        if not self._record.report.needs_restart and self._watch.refresh():
-            revision = self._count_revisions()
-            if revision != self._record.revision:
-                log.warning("study %s: its data changed; restart the trainer to load it again", self._study.name)
-                self._record_change(revision, needs_restart=True)
+    def follow(self, program: Program, *, claims: int, is_restarted: bool) -> None:
+        """Let a program that has yet to start note its writes, and ask for checks.
 
-        state = replace(self._record.report.state, packages=self._packages)
-        report = replace(self._record.report, state=state)
-        if report.needs_restart:
-            return report
-        return replace(report, warnings=self._task_files.check())
+        Args:
+            claims: the present ``SiteInfo.claims``.
+            is_restarted: whether the previous run has ended because the data changed.
+        """
+        self._claims_before_start = claims
+        self._is_restarted = is_restarted
+        self._program = program
+        if self._files.roots:
+            self._write_logs = WriteLogs(program.scratch)
+            program.variables[WRITE_LOG_VARIABLE] = self._write_logs.describe(self._files.roots)
+            program.variables[DATA_CHECK_VARIABLE] = str(_request_path(program).absolute())
+
+    def on_site_info(self, info: SiteInfo) -> None:
+        has_taken_work = info.claims != self._claims_before_start
+        if has_taken_work and self._files.is_starting:
+            self.look()
+            self._files.is_starting = False
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the data has changed since the program's start, as of the last look."""
+        return self._files.revision != self._record.revision or self._record.report.needs_restart
+
+    @property
+    def is_check_requested(self) -> bool:
+        return self._program is not None and _request_path(self._program).exists()
+
+    def answer_check(self) -> bool:
+        """Let the script that waits for a check continue, or else return True: it must be restarted.
+
+        A script that was restarted for a change does one work in any case, so that steady changes stall nothing.
+        """
+        is_first = not self._answered_checks
+        self._answered_checks += 1
+        self.look()
+        self._files.end_work(is_start_up=is_first)
+
+        if self.is_stale and not (is_first and self._is_restarted):
+            log.info("study %s: restarting its script, because %s changed", self._study.name, self._describe_change())
+            return True
+        if self._program is not None:
+            _request_path(self._program).unlink(missing_ok=True)
+        return False
+
+    def look(self) -> None:
+        """Compare the files with those of the last look."""
+        data = self._watch.data
+        with contextlib.suppress(OperatorError):  # node.toml is unusable
+            data = self._watch.read_data()
+        with contextlib.suppress(OSError):  # a file has just vanished, which the next look shows
+            self._files.look(data, self._read_writes)
+
+    def _read_writes(self) -> Writes:
+        if self._program is None or self._write_logs is None:
+            return Writes()
+
+        writes = self._write_logs.read()
+        if self._program.pid is not None:
+            writes.opened |= find_writable_files(find_descendants(root=self._program.pid))
+        return writes
+
+    def _describe_change(self) -> str:
+        return escape_unprintable(self._files.changed_file) or "its data"
+
+    def check(self) -> DataReport:
+        """Look at the files, and return the report. A run counts one change at most.
+
+        The change of a script that asks for checks counts from its restart, because it finishes its work first.
+        """
+        self.look()
+        if self.is_stale and not self._answered_checks and not self._record.report.needs_restart:
+            log.warning(
+                "study %s: %s changed, and its program may use old rows", self._study.name, self._describe_change()
+            )
+            self._record_change(self._files.revision, needs_restart=True)
+
+        report = self._record.report
+        warnings = self._files.find_warnings(has_changed=bool(report.state.changes))
+        if report.needs_restart and self._files.changed_file:
+            warnings.append(f"{self._describe_change()} has changed.")
+        return replace(report, state=replace(report.state, packages=self._packages), warnings=warnings)
 
     def has_data_of(self, earlier: Study) -> bool:
         """Return whether the data, as of the last check, is unchanged since an earlier study's program began."""
         never_run = _Record(started_at=None, revision=0)
         record = read_or_default(never_run, self._record_path(earlier), _MAGIC, _decoder.decode)
-        has_revision = max(record.revision, 0) == max(self._record.revision, 0)
+        has_revision = max(record.revision, 0) == max(self._files.revision, 0)
         return has_revision and not record.report.state.changes
 
     def _record_path(self, study: Study) -> Path:
@@ -115,13 +209,6 @@ class ProgramData:
         interval_s = (system_clock() - began_at) / _MAX_TIME_SHARE
         self._next_check_at = began_at + min(max(interval_s, _MIN_INTERVAL_S), _MAX_INTERVAL_S)
 
-    def _count_revisions(self) -> int:
-        """Return the dataset's revision, or -1 if it has neither files nor links."""
-        if not self._watch.snapshot.files and not self._watch.data.links:
-            return -1
-        name = self._study.task.data
-        return count_revisions(self._directory, name, self._watch.datasets.get(name, Data()), self._watch.snapshot)
-
     def _record_change(self, revision: int, *, needs_restart: bool) -> None:
         """The validation set may change both with the files and at the program's next start."""
         previous = self._record.report.state
@@ -137,6 +224,10 @@ class ProgramData:
     def _save(self) -> None:
         prepare_directory(self._path.parent)
         write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(self._record))
+
+
+def _request_path(program: Program) -> Path:
+    return program.scratch / "data-check"
 
 
 def program_record_version(path: Path) -> tuple[float, ...]:

@@ -2,10 +2,12 @@
 
 import contextlib
 import fcntl
+import functools
 import logging
 import math
 import os
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -16,13 +18,14 @@ import msgspec
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
-from appliance.common.ids import DataName
+from appliance.common.ids import DataName, Digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
 from appliance.site.connection import AUXILIARY_VARIABLE
+from appliance.site.data_check import POLL_INTERVAL_S as CHECK_INTERVAL_S
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, SiteInfo, WorkOrder
 from appliance.task_types.registry import task_type
 from appliance.trainer.flower.exchange_files import server_folder
@@ -31,7 +34,7 @@ from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_fa
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.privacy.script_account import ScriptAccount
-from appliance.trainer.process.dataset_watch import DatasetWatch
+from appliance.trainer.process.dataset_watch import DatasetWatch, UnfinishedExportError
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.programs.charged_failures import ChargedFailures
 from appliance.trainer.programs.descendants import kill_descendants
@@ -45,6 +48,8 @@ from appliance.trainer.programs.package_versions import add_remedy
 from appliance.trainer.programs.preparation_watch import PreparationWatch
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
+from appliance.trainer.programs.program_files import list_files
+from appliance.trainer.programs.repeated_changes import RepeatedChanges
 from appliance.trainer.programs.script_end import (
     STOPPED,
     TRAINS_PERSONAL_EPOCHS,
@@ -80,6 +85,7 @@ class _Outcome(Enum):
     UNNEEDED = auto()
     OUTLASTS_STUDY = auto()
     HUNG = auto()
+    DATA_CHANGED = auto()
 
 
 class _ServerApp(NamedTuple):
@@ -111,6 +117,9 @@ class ProgramRunner:
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
         self._hung_work: int | None = None
+        self._reloaded_study: Digest | None = None
+        """The study whose latest run has ended because its data changed."""
+        self._repeated_changes = defaultdict[Digest, RepeatedChanges](RepeatedChanges)
         self._charged_failures = ChargedFailures()
         self._server_apps: dict[str, _ServerApp] = {}
         self._server_apps_lock = threading.Lock()
@@ -131,9 +140,17 @@ class ProgramRunner:
             if work.progress(0.0, problem, kind="export"):
                 raise RoundOverError
 
-        watch = DatasetWatch(order.study.task.data, self.read_datasets, trainer_dir=self.directory)
+        study = order.study
+        own_directories = [self.directory, self.socket.parent.parent]  # a dataset may be a directory above them
+        if self._reloaded_study == study.digest:
+            list_all = functools.partial(list_files, skipped=own_directories)
+            with contextlib.suppress(UnfinishedExportError):  # a program's directory may never rest
+                DatasetWatch(study.task.data, self.read_datasets, list_files=list_all).wait_for_export(report_wait)
+
+        watch = DatasetWatch(study.task.data, self.read_datasets, trainer_dir=self.directory)
         watch.wait_for_export(report_wait)
-        data = ProgramData(self.directory, order, watch)
+        repeated = self._repeated_changes[study.digest]
+        data = ProgramData(self.directory, order, watch, skipped=own_directories, repeated=repeated)
         self.approvals.admit_program_data(order, data.has_data_of)
         data.report(site)
         return data
@@ -150,26 +167,29 @@ class ProgramRunner:
                 before_start = info_decoder.decode(site.ask("GET", "/v1/site"))
                 program, bundle = self._prepare(site, study)
                 data.report_packages(site, program.package_versions)
-            with self._running(program, own, fcntl.LOCK_SH, self._find_ledger(study)):
+            data.follow(program, claims=before_start.claims, is_restarted=self._reloaded_study == study.digest)
+            with self._running(program, own, fcntl.LOCK_SH, self._find_ledger(study)), contextlib.ExitStack() as stack:
+                stack.callback(data.look)  # the next run could not tell which files this one has written
                 hangs = HangWatch(program, workspace / LOG_FILE, before_start, self._hung_work, system_clock())
                 status = self._wait(site, order, program, data, hangs)
+                self._reloaded_study = None
                 own.collect(program)
-                if status is _Outcome.HUNG:  # the node gives this process the same order again
-                    self._hung_work = hangs.restarted_work
-                    program.kill()
-                elif status is _Outcome.OUTLASTS_STUDY:
-                    self._hand_over(site, program)
-                    problem = finish_script(site, program, self.approvals, own, hangs)
-                elif status is _Outcome.UNNEEDED:
-                    problem = _ENDED_EARLY
                 if isinstance(status, _Outcome):
+                    problem = self._end(site, program, own, hangs, status)
                     return
+
                 failure = program.failure()
-                if status:
-                    problem = f"failed: {failure}"
-                if status > 0:  # not a kill
-                    self._charged_failures.add(study.digest, str(failure))
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
+                pending_work = info.work if info.work_study == study.digest else None
+                may_retry = pending_work not in (None, self._retried_work)
+                data.look()
+                if status > 0 and data.is_stale and may_retry:  # it may have opened a file that was removed
+                    log.info("study %s: starting its program again, which failed after its data changed", study.name)
+                    self._reloaded_study = study.digest
+                elif status:
+                    problem = f"failed: {failure}"
+                if status > 0 and problem:  # not a kill
+                    self._charged_failures.add(study.digest, str(failure))
         except (NodeGoneError, RoundOverError):
             raise
         except OperatorError as error:
@@ -180,19 +200,32 @@ class ProgramRunner:
             self._kill_orphans()
             self._report_end(site, own, problem)  # after ``close`` has saved the program's files
 
-        pending_work = info.work
-        if pending_work is None or info.work_study != study.digest:
-            return
         has_completed_order = status == 0 and pending_work != order.number
-        if has_completed_order:
+        if pending_work is None or has_completed_order:
             return
-        was_killed = status < 0
-        if was_killed and self._retried_work != pending_work:  # retry once: a failure would cost this site its round
+        was_interrupted = status < 0 or self._reloaded_study == study.digest
+        if was_interrupted and may_retry:  # retry once: a failure would cost this site its round
             self._retried_work = pending_work
             return
 
         report_code_failure(site, pending_work, bundle, failure)
         site.fail(_describe_failure(failure, study, workspace / LOG_FILE), pending_work)
+
+    def _end(self, site: Site, program: Program, own: OwnModel, hangs: HangWatch, outcome: _Outcome) -> str:
+        """Deal with a program that gets no more work. Return its problem, or an empty string."""
+        if outcome is _Outcome.UNNEEDED:
+            return _ENDED_EARLY
+        if outcome is _Outcome.OUTLASTS_STUDY:
+            self._hand_over(site, program)
+            return finish_script(site, program, self.approvals, own, hangs)
+
+        # The node gives this process the same order again.
+        if outcome is _Outcome.HUNG:
+            self._hung_work = hangs.restarted_work
+        else:
+            self._reloaded_study = program.study.digest
+        program.kill()
+        return ""
 
     def resume(self, own: OwnModel, *, is_last_attempt: bool) -> bool:
         """Run the script of a finished study, for its personal epochs. Return whether it has failed."""
@@ -286,9 +319,11 @@ class ProgramRunner:
         unneeded_since = math.inf
         preparation = PreparationWatch(study.rounds, system_clock())
         while True:
-            status = program.wait(POLL_INTERVAL_S)
+            status = _wait_for_exit_or_request(program, data)
             if status is not None:
                 return status
+            if data.is_check_requested and data.answer_check():
+                return _Outcome.DATA_CHANGED
 
             self.approvals.require(study)  # the operator may revoke the approval at any time
             data.report(site)
@@ -298,6 +333,7 @@ class ProgramRunner:
                 report_script(site, study, "running")
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
+                data.on_site_info(info)
                 awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
                 if awaits_initial_model:
                     try:
@@ -410,6 +446,15 @@ class ProgramRunner:
     def _close_server_app(self, start_id: str) -> None:
         server_app = self._server_apps.pop(start_id)
         server_app.program.close()
+
+
+def _wait_for_exit_or_request(program: Program, data: ProgramData) -> int | None:
+    """Wait for up to ``POLL_INTERVAL_S``. Return the program's exit status, or None if it still runs."""
+    deadline = system_clock() + POLL_INTERVAL_S
+    while True:
+        status = program.wait(CHECK_INTERVAL_S)
+        if status is not None or data.is_check_requested or system_clock() >= deadline:
+            return status
 
 
 def _describe_failure(failure: Failure, study: Study, log_path: Path) -> OperatorError:

@@ -14,6 +14,8 @@ STACK_SIGNAL = signal.SIGRTMIN + 1
 """Makes a process print the stacks of its threads. A forked worker inherits the handler."""
 SHARED_FILES_VARIABLE = "P2PFL_SHARED_FILES"
 """Identifies the pinned files that a program must copy before it writes to them."""
+WRITE_LOG_VARIABLE = "P2PFL_WRITE_LOG"
+"""Names the dataset's files, and the log in which a program notes its writes to them."""
 
 
 def _run_hidden_module() -> None:
@@ -36,4 +38,8 @@ if __name__ == "sitecustomize":
             from appliance.trainer.programs.copy_on_write import install_hooks
 
             install_hooks(os.environ[SHARED_FILES_VARIABLE])
+        if os.environ.get(WRITE_LOG_VARIABLE):
+            from appliance.trainer.programs import write_log
+
+            write_log.install_hooks(os.environ[WRITE_LOG_VARIABLE])
     _run_hidden_module()

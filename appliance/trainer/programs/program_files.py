@@ -1,0 +1,161 @@
+"""Tells a change of a program's data from the files that the program itself writes among them."""
+
+import os
+import sys
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.settings import Data
+from appliance.trainer.datasets.file_snapshot import FileSnapshot, take_program_snapshot
+from appliance.trainer.process import task_files
+from appliance.trainer.process.dataset_record import Evidence, ProgramRevisions
+from appliance.trainer.programs.repeated_changes import RepeatedChanges
+from appliance.trainer.programs.write_log import Writes
+
+
+def list_files(data: Data, skipped: Collection[Path]) -> FileSnapshot:
+    """Return the files of a dataset and of its links, without the directories ``skipped``.
+
+    A directory with too many files is left out, unless it has tables or images, which are listed for a task too.
+    """
+    roots = [*data.paths, *data.link_targets]
+    unlimited = data.paths if data.source in ("table", "images") else []
+    snapshot = FileSnapshot(roots=tuple(roots))
+    for root in roots:
+        max_files = sys.maxsize if root in unlimited else task_files.MAX_FILES
+        snapshot.add(take_program_snapshot(root, max_files, skipped))
+    return snapshot
+
+
+class ProgramFiles:
+    """The files of a dataset during one run of a program. Methods raise OperatorError and OSError.
+
+    An *output* is a file that a program on this dataset was the last to write. All others are *inputs*.
+
+    Attributes:
+        revision: how often the inputs have changed, as of the last look; -1 if there are neither inputs nor links.
+        changed_file: a file of the latest change in this run; empty if there is none.
+        is_starting: whether the program has yet to take its first work.
+    """
+
+    def __init__(
+        self, revisions: ProgramRevisions, data: Data, skipped: Collection[Path], repeated: RepeatedChanges
+    ) -> None:
+        self.changed_file = ""
+        self.is_starting = True
+        self._revisions = revisions
+        self._data = data
+        self._skipped = skipped
+        self._repeated = repeated
+        self._writes = Writes()
+        self._unfinished_writes = Writes()
+
+        self._known = list_files(data, skipped)
+        self._outputs = revisions.read_outputs().keys() & self._known.files.keys()
+        self._earlier_outputs = set(self._outputs)
+        self.revision = revisions.count(data, self._known, self._outputs, Evidence.POSSIBLE)
+        repeated.begin_run()
+
+    @property
+    def roots(self) -> tuple[Path, ...]:
+        return self._known.roots
+
+    def look(self, data: Data, read_writes: Callable[[], Writes]) -> None:
+        """Update ``revision``. ``read_writes`` returns the program's new log entries and its open files."""
+        earlier = read_writes()
+        self._writes.update(earlier)
+        present = list_files(data, self._skipped)
+        later = read_writes()
+        self._writes.update(later)
+
+        still_open = self._writes.written & (earlier.opened | later.opened)
+        self._unfinished_writes = Writes(written=later.written | still_open, opened=earlier.opened | later.opened)
+
+        changed = self._known.changed_files(present)
+        if changed or data != self._data:
+            self._on_change(data, present, changed)
+
+    def end_work(self, *, is_start_up: bool) -> None:
+        """Call this after a look for which the script waits. What it has written before explains no later change."""
+        self.is_starting = False
+        self._writes = self._unfinished_writes
+        if is_start_up:
+            return
+
+        if ended := self._repeated.end_round():
+            self._outputs -= ended
+            self.changed_file = min(ended)
+            self.revision = self._revisions.count(self._data, self._known, self._outputs, Evidence.CERTAIN)
+
+    def find_warnings(self, *, has_changed: bool) -> list[str]:
+        """Return why the program may use old rows. ``has_changed`` is whether the data has changed in its study."""
+        warnings = []
+        if self._known.has_omissions:
+            warnings.append(task_files.TOO_MANY_FILES)
+        if self._repeated.tolerated:
+            warnings.append(
+                f"{min(self._repeated.tolerated)} changes in every round, so it counts as the script's own output. "
+                "If the script does not write it, this site may still use old rows: restart the trainer."
+            )
+        if has_changed and not self.is_starting and self._earlier_outputs:
+            path = min(self._earlier_outputs)
+            warnings.append(
+                f"A program wrote {path} before this site's data changed. If it is a cache, it may hold old rows: "
+                "remove it."
+            )
+        return [escape_unprintable(text) for text in warnings]
+
+    def _on_change(self, data: Data, present: FileSnapshot, changed: set[str]) -> None:
+        recorded = self._revisions.read_outputs()  # the run of another program may have added to them
+        unrecorded = [path for path in changed if recorded.get(path) != present.change_time(path)]
+        foreign = {path for path in unrecorded if not self._is_own_change(path, present)}
+        named = {str(root) for root in present.roots}  # a file that a setting names is always an input
+        outputs = ((self._outputs | changed) - foreign - named) & present.files.keys()
+
+        evidence = Evidence.NONE
+        if foreign & self._outputs:  # such as a cache that was removed, so that the program builds it again
+            evidence = Evidence.CERTAIN
+        elif foreign or data != self._data:
+            evidence = Evidence.POSSIBLE
+        revision = self._revisions.count(data, present, outputs, evidence)
+
+        if foreign and revision != self.revision:
+            self.changed_file = min(foreign)
+            for path in foreign:
+                self._repeated.add(path)
+                self._repeated.add(self._location(path))
+
+        self.revision = revision
+        self._data = data
+        self._known = present
+        self._outputs = outputs
+        self._earlier_outputs -= changed
+
+    def _is_own_change(self, path: str, present: FileSnapshot) -> bool:
+        if self._writes.has_written(path):
+            return True
+        if Path(path) in present.roots or not _is_own_writable_file(path):
+            return False
+
+        # Native code and other commands leave no entry in the log.
+        is_input = path in self._known.files and path not in self._outputs
+        if not is_input and (self.is_starting or os.path.realpath(path) in self._writes.opened):
+            return True
+
+        location = self._location(path)
+        if not self._repeated.is_repeated(location):
+            return False
+        if not self.is_starting:
+            self._repeated.tolerate(location)
+        return True
+
+    def _location(self, path: str) -> str:
+        return path if path in self._known.files else os.path.dirname(path)
+
+
+def _is_own_writable_file(path: str) -> bool:
+    try:
+        return os.stat(path).st_uid == os.geteuid() and os.access(path, os.W_OK)
+    except OSError:  # it was removed
+        return False
