@@ -64,20 +64,26 @@ class Executor:
         return self._aggregator.backlog
 
     def run_on_aggregator(
-        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
     ) -> None:
-        """Run a job on the aggregator thread, after all jobs submitted earlier."""
-        if on_error is None:
-            on_error = functools.partial(self.report_fault, "aggregation")
+        """Run a job on the aggregator thread, after all jobs submitted earlier.
+
+        If anything waits for the job, ``on_error`` must see to it that the job is repeated or that the leader resigns.
+        """
         self._aggregator.submit(job, on_done, on_error)
 
     def run_in_pool(
-        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
+        self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
     ) -> None:
-        """Run a short job in the thread pool, so that it does not queue behind training."""
-        if on_error is None:
-            on_error = functools.partial(self.report_fault, "state")
+        """Run a short job in the thread pool, so that it does not queue behind training.
+
+        See ``run_on_aggregator`` for ``on_error``.
+        """
         self.spawn(self._run_in_pool(job, on_done, on_error))
+
+    def run_housekeeping(self, job: Callable[[], object]) -> None:
+        """Run a job in the thread pool for which nothing waits, such as a flush. A failure only becomes a fault."""
+        self.run_in_pool(job, lambda _: None, functools.partial(self.report_fault, "state"))
 
     async def _run_in_pool(
         self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]

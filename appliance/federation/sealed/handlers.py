@@ -1,6 +1,7 @@
 """Handlers for the ``sealed`` exchange, in which each update is encrypted to the leader and sent anonymously."""
 
 import functools
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import assert_never
 
@@ -52,12 +53,26 @@ class SealedAggregatorHandler(Handler):
             case actions.SignToken(member, blinded):
                 self._sign_token(member, blinded)
             case actions.AddUpdate(handle):
-                self._executor.run_on_aggregator(functools.partial(jobs.add_update, handle), ignore)
+                add_update = functools.partial(jobs.add_update, handle)
+                self._executor.run_on_aggregator(add_update, ignore, self._failing_round())
             case actions.SendReceipt(handle, accepted, reason):
                 seal_receipt = functools.partial(jobs.seal_receipt, handle, accepted=accepted, reason=reason)
-                self._executor.run_on_aggregator(seal_receipt, self._sender.broadcast)
+                # Without a receipt, the participant sends its update again.
+                on_error = functools.partial(self._executor.report_fault, "aggregation")
+                self._executor.run_on_aggregator(seal_receipt, self._sender.broadcast, on_error)
             case _:
                 assert_never(action)
+
+    def _failing_round(self) -> Callable[[Exception], None]:
+        """Return the error handler of a job without which the present round can't close on this node."""
+        term = self._core.term
+        round_ = self._core.studies.next_round
+
+        def fail_round(error: Exception) -> None:
+            self._executor.report_fault("aggregation", error)
+            self._dispatch(self._core.aggregator.on_aggregation_failed(term, round_, str(error), self._clock()))
+
+        return fail_round
 
     def _start_round(self, term: Term, plan: RoundPlan) -> None:
         round_ = plan.round
@@ -75,11 +90,13 @@ class SealedAggregatorHandler(Handler):
         self._executor.run_on_aggregator(start, on_started, on_error)
 
     def _sign_token(self, member: NodeName, blinded: bytes) -> None:
+        fail_round = self._failing_round()
+
         def on_error(error: Exception) -> None:
             if isinstance(error, RemoteError):
                 self._executor.log_rejection(f"a token request from {member}", error.reason)
             else:
-                self._executor.report_fault("aggregation", error)
+                fail_round(error)
 
         sign = functools.partial(self._jobs.sign_token, member, blinded)
         send_reply = functools.partial(self._mesh.send, member)

@@ -160,8 +160,17 @@ class SecAggAggregatorHandler(Handler):
             self._send_seeds()
             self._unmasker.unmask(masked_sum, self._seeds)
 
+        term = self._core.term
+
+        def on_error(error: Exception) -> None:
+            if recovery is self._recovery and not self._seeds:
+                self._recovery = None  # it would ignore this holder's next message
+            self._executor.report_fault("aggregation", error)
+            reason = str(error)
+            self._dispatch(self._core.aggregator.on_aggregation_failed(term, masked_sum.round, reason, self._clock()))
+
         add_shares = functools.partial(recovery.add_shares, holder, message)
-        self._executor.run_on_aggregator(add_shares, on_shares_added)
+        self._executor.run_on_aggregator(add_shares, on_shares_added, on_error)
 
     def _send_seeds(self) -> None:
         """Send the seeds to every node that has responded, so that each can unmask the sum itself."""

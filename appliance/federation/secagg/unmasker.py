@@ -1,5 +1,6 @@
 """Every node's work once the masked sum is committed: releasing its shares, and unmasking the sum itself."""
 
+import functools
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -192,7 +193,8 @@ class Unmasker(Handler):
             if self._core.leader is not None:
                 self._mesh.send(self._core.leader, envelope)
 
-        self._executor.run_in_pool(seal, on_sealed)
+        on_error = functools.partial(self._executor.report_fault, "state")  # the backoff repeats the job
+        self._executor.run_in_pool(seal, on_sealed, on_error)
 
     def on_seeds(self, peer: NodeName, message: SelfMaskSeeds) -> None:
         """Handle the self-mask seeds that the leader reconstructed for the committed sum."""
@@ -270,6 +272,9 @@ class Unmasker(Handler):
                 self._executor.report_fault("aggregation", error)
                 for digest in committed.pins:
                     check_model_lost(digest, self._core, self._models)
+                aggregator = self._core.aggregator  # only the leader's has a round
+                now = self._clock()
+                self._dispatch(aggregator.on_aggregation_failed(self._core.term, masked_sum.round, str(error), now))
 
         self._executor.run_in_pool(verify_and_unmask, on_done, on_error)
 

@@ -52,17 +52,16 @@ def _bug(_: object) -> None:
 
 async def test_results_reach_callback(executor: Executor) -> None:
     results: list[str] = []
-    executor.run_in_pool(lambda: "pool", results.append)
-    executor.run_on_aggregator(lambda: "aggregator", results.append)
+    executor.run_in_pool(lambda: "pool", results.append, _bug)
+    executor.run_on_aggregator(lambda: "aggregator", results.append, _bug)
     await until(lambda: len(results) == 2)
     assert sorted(results) == ["aggregator", "pool"]
 
 
-async def test_failure_without_error_callback_becomes_fault(executor: Executor) -> None:
-    executor.run_in_pool(_fail, _bug)
-    executor.run_on_aggregator(_fail, _bug)
-    await until(lambda: len(faults(executor)) == 2)
-    assert faults(executor) == dict.fromkeys(("state", "aggregation"), "it does not work")
+async def test_failed_housekeeping_becomes_fault(executor: Executor) -> None:
+    executor.run_housekeeping(_fail)
+    await until(lambda: bool(faults(executor)))
+    assert faults(executor) == {"state": "it does not work"}
 
 
 async def test_storage_errors_share_one_fault_except_in_training(executor: Executor) -> None:
@@ -98,7 +97,7 @@ async def test_failure_reaches_error_callback(executor: Executor) -> None:
 @pytest.mark.parametrize("method", ["run_in_pool", "run_on_aggregator"])
 async def test_bug_in_result_callback_reaches_loop_exception_handler(executor: Executor, method: str) -> None:
     bugs = _capture_loop_exceptions()
-    getattr(executor, method)(lambda: None, _bug)
+    getattr(executor, method)(lambda: None, _bug, _bug)
     await until(lambda: bool(bugs))
     assert isinstance(bugs[0]["exception"], KeyError)
     assert faults(executor) == {}
