@@ -41,7 +41,7 @@ from appliance.local.demo.fraud.payments import BANKS, generate_payments
 from appliance.local.demo.fraud.scenario import TASK
 from appliance.local.simulation.simulation import Simulation
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
-from appliance.protocol.settings import Aggregation, Data, Delivery, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Aggregation, Data, Delivery, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.trainer.personalization.ensemble import PersonalizedModel, load_personalized
@@ -149,7 +149,14 @@ def measure(
         options["numbers"] = [name for name in next(iter(sites.values()))[0][0] if name != LABEL]
     task = TaskSettings("tabular", "table", options=options)
     rounds = Rounds(last=last_round, watch="loss", interval_s=0.0)
-    study = Study("tabular", task=task, training=training, rounds=rounds, delivery=Delivery(window_s=0.1))
+    study = Study(
+        "tabular",
+        task=task,
+        training=training,
+        rounds=rounds,
+        delivery=Delivery(window_s=0.1),
+        privacy=Privacy("sealed"),
+    )
     files = {name: (directory / f"{name}.csv", directory / f"{name}-unseen.csv") for name in sites}
     for name, parts in sites.items():
         for file, rows in zip(files[name], parts, strict=True):

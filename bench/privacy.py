@@ -49,7 +49,7 @@ def measure_accuracy(sites: Sequence[Data], epsilon: float | None, rounds: int, 
     training = TRAINING if epsilon is None else DP_TRAINING
     study = Study("mnist", task=TaskSettings(data="mnist"), training=training, rounds=Rounds(last=rounds))
 
-    run = Simulation(replace(study, privacy=Privacy(epsilon=epsilon)), sites, cache)
+    run = Simulation(replace(study, privacy=Privacy("sealed", epsilon=epsilon)), sites, cache)
     for _ in run.run(rounds, study.aggregation):
         pass
 

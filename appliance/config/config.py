@@ -318,6 +318,12 @@ def _validate_studies(studies: StudiesSettings, reject: _Reject) -> None:
 
 def _validate_data(config: Config, reject: _Reject) -> None:
     for name, data in config.data.items():
+        if config.studies.accept == "public" and not data.is_bundled:
+            reject(
+                "studies.accept",
+                f'is "public", but data.{name} is not the bundled public data. Set accept = "ask", and remove '
+                'studies.first, so that a person approves each study. With "all", every member may use that data',
+            )
         if data.shard >= data.shards:
             reject(f"data.{name}.shard", f"is {data.shard}, but must be less than shards ({data.shards})")
 

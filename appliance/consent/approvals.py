@@ -15,14 +15,13 @@ import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName
 from appliance.protocol.approval_terms import AllowedArguments, VariantCount
-from appliance.protocol.settings import StudiesSettings
+from appliance.protocol.settings import AcceptPolicy, StudiesSettings
 from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, read_if_exists, remove_durably, write_atomically
 
@@ -54,7 +53,7 @@ _variants_decoder = msgspec.json.Decoder(VariantApproval)
 class Approvals:
     """The studies that a site's operator has approved for its data."""
 
-    def __init__(self, directory: Path, accept: Literal["ask", "all"], *, accept_code: bool = False) -> None:
+    def __init__(self, directory: Path, accept: AcceptPolicy, *, accept_code: bool = False) -> None:
         """``directory`` contains node.toml. ``accept`` and ``accept_code`` are the keys of its ``[studies]``."""
         self._directory = directory / APPROVALS_DIR
         self._settings = StudiesSettings(accept=accept, accept_code=accept_code)
@@ -70,7 +69,7 @@ class Approvals:
 
     def can_approve_automatically(self) -> bool:
         """Return whether any study can be approved without an operator: by the configuration, or as a variant."""
-        return self._settings.accept == "all" or any(self._directory.glob(f"*{_VARIANTS_SUFFIX}"))
+        return self._settings.accept != "ask" or any(self._directory.glob(f"*{_VARIANTS_SUFFIX}"))
 
     def is_approved_by_operator(self, study: Study) -> bool:
         """Return whether an operator has approved the study. False if this user can't tell."""
@@ -241,7 +240,7 @@ def is_automatic(study: Study, settings: StudiesSettings) -> bool:
 
 
 def _accepts(settings: StudiesSettings, *, has_bundle: bool, lowers_minimum: bool) -> bool:
-    if settings.accept != "all" or lowers_minimum:
+    if settings.accept == "ask" or lowers_minimum:
         return False
     return settings.accept_code or not has_bundle
 

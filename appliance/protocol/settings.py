@@ -418,7 +418,7 @@ class TaskSettings(Section, frozen=True):
 
     @property
     def has_lda_layer(self) -> bool:
-        return self.name == IMAGE_TASK and self.options.get("last_layer") == "lda"
+        return self.name == IMAGE_TASK and self.options.get("last_layer") in ("computed", "lda")
 
     @property
     def threshold(self) -> float | None:
@@ -519,6 +519,13 @@ class Data(Section, frozen=True):
         return self.source == "digits" and self.path is not None
 
     @property
+    def is_bundled(self) -> bool:
+        """Whether the dataset is only the public digits of this package, and points a study's code to nothing else."""
+        if self.source != "digits" or self.paths:
+            return False
+        return not (self.links or self.environment or self.node_config)
+
+    @property
     def default_name(self) -> str:
         """The name that ``init`` gives the dataset."""
         return DIRECTORY_DATASET if self.is_plain_directory else self.source
@@ -593,8 +600,8 @@ class Privacy(Section, frozen=True):
     """Secure aggregation and differential privacy settings.
 
     Attributes:
-        exchange: ``sealed``: the leader decrypts each update. ``sum``: secure aggregation, which hides an update
-            within one sum (docs/concepts/privacy.md).
+        exchange: ``sum``: secure aggregation, which hides an update within one sum (docs/concepts/privacy.md).
+            ``sealed``: the leader decrypts each update. Every stored study has this key.
         trusted_sites: the sites trust each other, so a round may close with one or two updates.
         colluding: with ``sum``, the number of members that may collude to recover another member's update. One of them
             may be the leader, and may equivocate.
@@ -612,7 +619,7 @@ class Privacy(Section, frozen=True):
             ``epsilon``. Without it, a program's epsilon is only what the program reports.
     """
 
-    exchange: ExchangeName = "sealed"
+    exchange: ExchangeName = "sum"
     trusted_sites: bool = False
     colluding: Annotated[int, Meta(ge=1, le=1000)] = 1
     lying: Annotated[int, Meta(ge=0, le=1000)] = 0
@@ -670,19 +677,22 @@ class Privacy(Section, frozen=True):
         return max(self.colluding + 1, needed)
 
 
+AcceptPolicy = Literal["ask", "public", "all"]
+
+
 class StudiesSettings(Section, frozen=True):
     """This site's policy for taking part in studies.
 
     Attributes:
         accept: ``ask``: only studies that the operator approves. ``all``: every study that a member starts, unless
-            it has a bundle.
+            it has a bundle. ``public``: like ``all``, but the site may then have only the bundled public data.
         accept_code: whether ``all`` includes studies with a bundle, so that any member can run code at this site.
         code: the directory with the modules of tasks that are not installed as packages.
         first: a study file, which is started automatically if the cluster has never had a study.
         first_optional: whether ``first`` may be missing when the node starts. No study then starts automatically.
     """
 
-    accept: Literal["ask", "all"] = "ask"
+    accept: AcceptPolicy = "ask"
     code: Path | None = None
     first: Path | None = None
     first_optional: bool = False

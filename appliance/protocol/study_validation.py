@@ -14,7 +14,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
 from appliance.protocol.requirements import find_requirements_error
-from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, SCRIPT_TASK, Delivery, Rounds, Section, Training
+from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK, Delivery, Rounds, Section, Training
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import InitialModel, Study
@@ -46,13 +46,6 @@ _ANALYSIS_KEYS = {
     "privacy.sites",
 }
 """The keys outside ``task`` that affect an analysis."""
-
-
-def supports_secure_aggregation(study: Study, members: int) -> bool:
-    """Return whether the study could use secure aggregation in a cluster of this size."""
-    privacy = msgspec.structs.replace(study.privacy, exchange="sum")
-    secagg_study = msgspec.structs.replace(study, privacy=privacy, delivery=Delivery())
-    return members >= MIN_UPDATES and not find_study_error(secagg_study, members)
 
 
 def find_study_error(study: Study, members: int | None = None) -> str:

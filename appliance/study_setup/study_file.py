@@ -1,7 +1,6 @@
 """Loading, validation and rendering of study files."""
 
 import os
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -15,9 +14,8 @@ from appliance.common.toml_text import Value
 from appliance.common.zero_copy import Buffer
 from appliance.config.template import render_nested_table, render_pairs, render_section
 from appliance.config.toml import convert_typed, parse_toml, read_config_text
-from appliance.protocol.settings import Delivery
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
-from appliance.protocol.study_validation import find_study_error, supports_secure_aggregation
+from appliance.protocol.study_validation import find_study_error
 from appliance.study_setup.default_options import with_default_options, with_unset_options
 from appliance.study_setup.exported_model import to_initial_model
 from appliance.study_setup.initial_constraints import validate_exported_constraints
@@ -29,7 +27,6 @@ from appliance.task_types.registry import task_type
 _INLINE_SOURCE = "the study"
 """Replaces the file name in errors about a study that was given as a mapping."""
 _PICKLE_PREFIXES = (b"PK", b"\x80\x02")
-_SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
 
 
 def load_study(path: Path) -> Study:
@@ -53,26 +50,6 @@ def parse_valid_study(text: str, path: Path) -> Study:
     study = parse_study(text, path)
     _validate_task_options(study, path)
     return study
-
-
-def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
-    """Read a study file. Return the study, and a warning if it leaves secure aggregation off only by default.
-
-    The warning is empty if the file sets ``privacy.exchange``, or if this study can't use secure aggregation with
-    this many members.
-    """
-    reject_notebook(path)
-    text = read_config_text(path)  # read only once: it may be a pipe
-    study = parse_valid_study(text, path)
-    sets_exchange = "exchange" in tomllib.loads(text).get("privacy", {})
-    if sets_exchange or not supports_secure_aggregation(study, member_count):
-        return study, ""
-
-    remedy = 'For secure aggregation, set exchange = "sum"'
-    has_routing = study.delivery != Delivery(compression=study.delivery.compression)
-    if has_routing:
-        remedy += ", and remove the [delivery] section"
-    return study, f"{_SEALED_BY_DEFAULT}{remedy}."
 
 
 def study_from_mapping(content: Mapping[str, object]) -> Study:
@@ -175,6 +152,6 @@ def render_study(study: Study) -> str:
         render_section("training", study.training),
         render_section("aggregation", study.aggregation),
         render_section("delivery", study.delivery),
-        render_section("privacy", study.privacy),
+        render_section("privacy", study.privacy, always_show=("exchange",)),
     ]
     return "".join(parts)

@@ -44,7 +44,8 @@ class ImageOptions(Section, frozen=True):
         batch_norm: ``frozen`` normalizes with the initial model's running statistics, also in training. ``adaptive``
             estimates them again in each round, and is the default.
         threshold: the probability from which the second of two classes is predicted. The default is the likelier class.
-        last_layer: ``lda`` computes the last layer from summed statistics, before any training.
+        last_layer: ``computed`` derives the last layer from summed statistics, before any training. Only stored studies
+            have ``lda``, which means the same.
     """
 
     classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
@@ -60,7 +61,7 @@ class ImageOptions(Section, frozen=True):
     copies: Literal["together", "separate"] | UnsetType = UNSET
     batch_norm: BatchNormMode | UnsetType = UNSET
     threshold: Threshold | UnsetType = UNSET
-    last_layer: Literal["lda"] | UnsetType = UNSET
+    last_layer: Literal["computed", "lda"] | UnsetType = UNSET
 
 
 def has_batch_norm(architecture: str) -> bool:

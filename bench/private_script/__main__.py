@@ -65,7 +65,7 @@ def train_task(sites, rounds, work):
         task=TaskSettings(name=TASK, data="digits", code=code_digest(TASK, PROGRAMS)),
         training=Training(batch_size=digits_task.BATCH_SIZE),
         rounds=Rounds(last=rounds),
-        privacy=Privacy(epsilon=EPSILON),
+        privacy=Privacy("sealed", epsilon=EPSILON),
     )
     simulation = Simulation(study, [Data(path=site) for site in sites], work, PROGRAMS)
     for _ in simulation.run(rounds, study.aggregation):

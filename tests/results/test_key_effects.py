@@ -92,6 +92,7 @@ STUDY_CHANGES = [
     Change("aggregation.attackers", 2),
     Change("aggregation.attackers", 2, given=SUM),
     Change("aggregation.attackers", 2, given={"aggregation.strategy": "trimmed-mean"}, sites=MAX_SITES),
+    Change("aggregation.norm_limit", True),
     Change("aggregation.most_samples", 20, given=SUM),
     Change("aggregation.most_drop", 0.01),
     Change("aggregation.server_learning_rate", 0.005, given=FEDADAM),
@@ -157,7 +158,7 @@ IMAGE_CHANGES = [
     Change("task.options.group", r"p\d+"),
     Change("task.options.label", "finding"),
     Change("task.options.copies", "together"),
-    Change("task.options.last_layer", "lda", given=SUM | {"rounds.last": 3}),
+    Change("task.options.last_layer", "computed", given=SUM | {"rounds.last": 3}),
 ]
 STATISTICS_CHANGES = [
     Change("task.options.analyses", [{"method": "count"}]),
@@ -186,7 +187,7 @@ OPTIONS = {
 }
 BUILT_IN_KEYS = tuple(f"training.{name}" for name in ("proximal", *LOOP_KEYS, *ADAM_KEYS))
 IGNORED = {
-    "trees": ("aggregation.attackers",),
+    "trees": ("aggregation.attackers", "aggregation.norm_limit"),
     "custom-fit": BUILT_IN_KEYS,
     "script": (*BUILT_IN_KEYS, "training.batch_size", "training.seed", "privacy.epsilon", "privacy.delta"),
 }

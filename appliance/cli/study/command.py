@@ -60,7 +60,7 @@ from appliance.sdk.compared_results import fetch_compared_result
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyView
 from appliance.study_setup.initial_schema import missing_schema_warning
-from appliance.study_setup.study_file import load_study, load_study_with_warning, read_initial_model
+from appliance.study_setup.study_file import load_study, read_initial_model
 
 name_argument = click.argument("name")
 
@@ -94,7 +94,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     """Start the study in FILE on the cluster. This approves it for this site; the other sites decide for themselves."""
     config = load(file)
     api = NodeApi(config.state)
-    new_study, initial, bundle = _read_study(study_file, config)
+    new_study, initial, bundle = _read_study(study_file)
     name = new_study.name
 
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
@@ -134,7 +134,7 @@ def propose(file: Path, study_file: Path, *, follows: bool) -> None:
     """
     config = load(file)
     api = NodeApi(config.state)
-    new_study, initial, bundle = _read_study(study_file, config)
+    new_study, initial, bundle = _read_study(study_file)
     name = new_study.name
     _warn_of_missing_schema(api, new_study, initial)
 
@@ -156,14 +156,12 @@ def propose(file: Path, study_file: Path, *, follows: bool) -> None:
         _print_started(await_automatic_approvals(api, name))
 
 
-def _read_study(study_file: Path, config: Config) -> tuple[Study, Buffer | None, Bundle | None]:
+def _read_study(study_file: Path) -> tuple[Study, Buffer | None, Bundle | None]:
     """Return a file's study, initial model and code, and print the warnings about its settings."""
-    new_study, notice = load_study_with_warning(study_file, len(config.cluster.members))
+    new_study = load_study(study_file)
     initial = read_initial_model(new_study, study_file.parent)
     bundle = find_local_bundle(new_study, study_file)
 
-    if notice:
-        click.echo(format_warning(notice), err=True)
     print_key_notices(new_study)
     return new_study, initial, bundle
 

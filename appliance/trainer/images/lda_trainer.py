@@ -1,4 +1,4 @@
-"""The trainer of a study with ``last_layer = "lda"``. It answers the base model's query, or else trains as usual."""
+"""The trainer of a study with ``last_layer``. It answers the base model's query, or else trains as usual."""
 
 import bisect
 from collections import defaultdict

@@ -23,6 +23,7 @@ INTENDED_CHANGES = (
     "answers / GET /v1/studies [] / view.repeats_model:",
     "answers / GET /v1/work / limits_rows_per_person:",
     "package / problems: model-repeated ",
+    "commands / p2pfl-node init / --accept: default changed",
     *(
         f"python / {module}.Task.{name}:"
         for module in ("p2pfl_node", "appliance.trainer.task")
@@ -35,6 +36,8 @@ INTENDED_CHANGES = (
     "formats / envelope to a participant / <ModelReply>",
 )
 """The beginnings of the changes that the changelog names, or that concern nothing in the manual."""
+NEW_EXCHANGE = "privacy.exchange: default changed from 'sealed' to 'sum'"
+"""It shows in every format that holds a study. Each stored study has the key."""
 LOWER_BOUNDS, UPPER_BOUNDS = ("gt", "ge", "min_length"), ("lt", "le", "max_length")
 
 Surface = dict[str, Any]
@@ -138,7 +141,7 @@ def current_surface() -> Surface:
 
 def test_surface_is_compatible_with_the_last_release(current_surface: Surface) -> None:
     changes = breaking_changes(json.loads(RECORD.read_text()), current_surface)
-    unintended = [line for line in changes if not line.startswith(INTENDED_CHANGES)]
+    unintended = [line for line in changes if not line.startswith(INTENDED_CHANGES) and NEW_EXCHANGE not in line]
     assert not unintended, "\n".join(unintended)
 
 

@@ -148,7 +148,6 @@ class Run:
         path = self.cluster.work_dir / f"{self.name}.toml"
         study = re.sub(r"(?m)^interval_s = .*", "interval_s = 0.0", path.read_text())
         study = re.sub(r"(?m)^epochs = .*", f"epochs = {self.shape.epochs_per_round}", study)
-        study = study.replace("[aggregation]", "[aggregation]\nattackers = 0")  # plain FedAvg has no norm limits
         path.write_text(study)
         return path
 

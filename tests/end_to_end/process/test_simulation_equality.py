@@ -141,7 +141,7 @@ def test_images(cluster):
 
 
 def test_last_layer_from_summed_statistics(cluster):
-    options = {"classes": ["cat", "dog"], "architecture": "shufflenet_v2_x0_5", "size": 32, "last_layer": "lda"}
+    options = {"classes": ["cat", "dog"], "architecture": "shufflenet_v2_x0_5", "size": 32, "last_layer": "computed"}
     task = {"name": "image-classification", "data": "images", "options": options}
     compare(cluster, "lda", task=task, privacy=SHARED, rounds={"last": 4, "watch": "loss"})
 

@@ -53,7 +53,7 @@ def test_masked_update_reveals_no_values() -> None:
 def test_dp_noise_hides_which_names_update_contains(tmp_path: Path) -> None:
     """DP-SGD adds noise to every parameter, including those that no sample affects."""
     _, task = make_notes_task(np.random.default_rng(1), 300)
-    study = Study("notes", rounds=Rounds(last=5), privacy=Privacy(epsilon=3.0))
+    study = Study("notes", rounds=Rounds(last=5), privacy=Privacy("sealed", epsilon=3.0))
     site = Trainer(Training(), task, account=open_account(tmp_path, "notes", None, study, task))
     model = site.initial_model()
     [update] = train([site], model)

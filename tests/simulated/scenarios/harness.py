@@ -235,7 +235,7 @@ class Harness:
 
 
 def make_study(rounds: Rounds, delivery: Delivery = Delivery(window_s=0.0)) -> Study:  # noqa: B008 - frozen
-    return Study("digits", rounds=rounds, delivery=delivery, privacy=Privacy(trusted_sites=True))
+    return Study("digits", rounds=rounds, delivery=delivery, privacy=Privacy("sealed", trusted_sites=True))
 
 
 def parse_round(model: str) -> int:

@@ -252,7 +252,7 @@ async def test_evidence_forged_with_one_members_key_is_rejected(tmp_path: Path) 
 @on_virtual_time
 async def test_evidence_with_versions_of_another_study_is_rejected(tmp_path: Path, name: str, reason: str) -> None:
     """The forgery needs no key: it combines the study and approvals of one file with the versions of another."""
-    private = Privacy(trusted_sites=True, epsilon=1.0)
+    private = Privacy("sealed", trusted_sites=True, epsilon=1.0)
     rounds = Rounds(last=2, interval_s=0.0)
     async with running(tmp_path, nodes=4, privacy=private, rounds=rounds) as cluster:
         await cluster.wait_for_round(3)

@@ -61,7 +61,10 @@ def forge(evidence, folder, model):
             "history": 1,
         }
 
-    study, initial = Study("invented", rounds=Rounds(last=1), privacy=Privacy(epsilon=1.0)), compute_digest(b"0")
+    study, initial = (
+        Study("invented", rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=1.0)),
+        compute_digest(b"0"),
+    )
     payloads = []
     for number, name in enumerate(FOUNDERS):
         change = SetApproval(study.name, study.digest, True) if number else StartStudy(study, InitialModel(initial))

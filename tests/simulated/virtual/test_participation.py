@@ -31,7 +31,7 @@ from tests.simulated.virtual.test_members import configure_as_joining
 ROUNDS = Rounds(interval_s=20.0, deadline_s=10.0)
 THREE_ROUNDS = replace(ROUNDS, interval_s=0.0, last=3)
 FOUNDERS = ("node0", "node1", "node2")
-exchanges = pytest.mark.parametrize("privacy", [Privacy(), Privacy("sum")], ids=["sealed", "sum"])
+exchanges = pytest.mark.parametrize("privacy", [Privacy("sealed"), Privacy("sum")], ids=["sealed", "sum"])
 
 
 def view(cluster: Cluster, name: str = "toy"):

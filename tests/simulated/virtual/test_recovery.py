@@ -73,7 +73,10 @@ def ledger_rounds(state: Path) -> int:
 @pytest.mark.release
 @on_virtual_time
 async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) -> None:
-    rounds, privacy = Rounds(last=100, interval_s=3.0, deadline_s=60.0), Privacy(trusted_sites=True, epsilon=50.0)
+    rounds, privacy = (
+        Rounds(last=100, interval_s=3.0, deadline_s=60.0),
+        Privacy("sealed", trusted_sites=True, epsilon=50.0),
+    )
     async with running(tmp_path, nodes=5, rounds=rounds, privacy=privacy) as cluster:
         await cluster.wait_for_round(2)
         *survivors, fourth, fifth = sorted(cluster.configs)

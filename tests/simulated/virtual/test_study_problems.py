@@ -31,7 +31,7 @@ async def reported_by_all(cluster: Cluster, kind: str) -> list[ProblemView]:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("privacy", [Privacy(), SHARED], ids=["sealed", "sum"])
+@pytest.mark.parametrize("privacy", [Privacy("sealed"), SHARED], ids=["sealed", "sum"])
 @on_virtual_time
 async def test_stall_names_site_that_never_finishes(tmp_path: Path, privacy: Privacy) -> None:
     def training_s(_: object, node: str) -> float:

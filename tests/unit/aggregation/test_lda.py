@@ -89,14 +89,14 @@ def test_absent_class_is_never_predicted():
 @pytest.mark.parametrize(
     ("features", "sizes", "privacy", "directions"),
     [
-        (512, [256, 128, 128], Privacy(), 32),
-        (512, [256, 128, 128], Privacy(colluding=2), 16),
-        (512, [256, 128, 128], Privacy(trusted_sites=True), 64),
-        (512, [65536, 12, 12], Privacy(), 3),  # the large site could subtract its own images
-        (512, [1024, 1024, 768], Privacy(), 224),
-        (512, [1024, 1024, 1024], Privacy(), 512),
-        (2048, [4096] * 3, Privacy(), 2048),
-        (4096, [65536] * 3, Privacy(), 1024),
+        (512, [256, 128, 128], Privacy("sealed"), 32),
+        (512, [256, 128, 128], Privacy("sealed", colluding=2), 16),
+        (512, [256, 128, 128], Privacy("sealed", trusted_sites=True), 64),
+        (512, [65536, 12, 12], Privacy("sealed"), 3),  # the large site could subtract its own images
+        (512, [1024, 1024, 768], Privacy("sealed"), 224),
+        (512, [1024, 1024, 1024], Privacy("sealed"), 512),
+        (2048, [4096] * 3, Privacy("sealed"), 2048),
+        (4096, [65536] * 3, Privacy("sealed"), 1024),
     ],
 )
 def test_counts_limit_the_covariance(features, sizes, privacy, directions):
@@ -113,7 +113,7 @@ def test_counts_limit_the_covariance(features, sizes, privacy, directions):
 def test_feature_needs_ten_persons_outside_any_one_site():
     base = model_of(3)
     totals = {"active": MAX_ACTIVE_PERSONS + np.array([1, 9, 10]), "sizes": np.zeros(len(SITE_SIZES))}
-    model = b"".join(next_model(base, first_query(base), totals, Privacy()))
+    model = b"".join(next_model(base, first_query(base), totals, Privacy("sealed")))
     assert read_query(STUDY, model).rare == (0, 1)
 
 
@@ -124,7 +124,7 @@ def test_directions_of_a_smaller_sum_are_among_those_of_a_larger_one():
 def test_last_step_divides_the_layer_by_the_best_temperature_and_ends_the_queries():
     query = replace(first_query(model_of(8)), step="losses")
     losses = np.abs(np.arange(16.0) - 4)
-    model = b"".join(next_model(model_of(8, query.to_metadata()), query, {"losses": losses}, Privacy()))
+    model = b"".join(next_model(model_of(8, query.to_metadata()), query, {"losses": losses}, Privacy("sealed")))
 
     assert all((values == 0.25).all() for values in network_arrays(model).values())
     assert QUERY_KEY not in read_metadata(model)
@@ -138,7 +138,7 @@ def test_totals_that_give_no_layer_are_rejected(defect):
     if defect == "impossible products":
         totals["products"] *= 100
     with pytest.raises(RemoteError):
-        next_model(model_of(16), query, totals, Privacy())
+        next_model(model_of(16), query, totals, Privacy("sealed"))
 
 
 def test_only_a_study_with_the_key_has_queries():

@@ -20,7 +20,8 @@ from tests.unit.backup.sites import create_sites, run
 
 PLAN = PrivacyPlan(1e-5, 4.0, 1000, 200, rounds=10, steps=1, rate=0.5, noise=6.0)
 OLD, LOST, UNAPPROVED, NEW = (
-    Study(name, rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0)) for name in ("old", "lost", "other", "new")
+    Study(name, rounds=Rounds(last=10), privacy=Privacy("sealed", epsilon=1.0))
+    for name in ("old", "lost", "other", "new")
 )
 
 pytestmark = pytest.mark.slow
@@ -75,13 +76,15 @@ def test_restored_ledger_is_unusable_until_all_earlier_studies_count_as_spent(si
 
 def test_study_of_other_sites_is_not_charged(site):
     run("restore", site.file, site.archive)
-    others = Study("lost", rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0, sites=("node1", "node2", "node3")))
+    others = Study(
+        "lost", rounds=Rounds(last=10), privacy=Privacy("sealed", epsilon=1.0, sites=("node1", "node2", "node3"))
+    )
     assert site.reconcile(others) == ["old"]
 
 
 def test_study_of_a_script_is_not_charged(site):
     run("restore", site.file, site.archive)
-    script = Study("lost", task=TaskSettings("script", data="digits"), privacy=Privacy(epsilon=1.0))
+    script = Study("lost", task=TaskSettings("script", data="digits"), privacy=Privacy("sealed", epsilon=1.0))
     assert site.reconcile(script) == ["old"]
 
 
@@ -96,7 +99,7 @@ def test_limit_of_dataset_counts_entire_budgets_after_a_restore(site):
 
 def test_lost_study_with_large_delta_spends_the_whole_limit(site):
     run("restore", site.file, site.archive)
-    site.reconcile(Study("lost", rounds=Rounds(last=10), privacy=Privacy(epsilon=1.0, delta=0.9)))
+    site.reconcile(Study("lost", rounds=Rounds(last=10), privacy=Privacy("sealed", epsilon=1.0, delta=0.9)))
     assert not site.allows_new_study(40.0)
 
 

@@ -10,9 +10,11 @@ from click.testing import CliRunner, Result
 
 from appliance.cli.main import main
 from appliance.cluster.pki.identity import NodeIdentity
+from appliance.common.errors import ConfigurationError
 from appliance.common.ids import compute_digest
 from appliance.config.config import load
 from appliance.config.template import render
+from appliance.consent.approvals import is_automatic
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
 from appliance.study_setup.study_file import load_study
@@ -56,7 +58,42 @@ def test_init_enables_secure_aggregation_with_at_least_three_nodes(tmp_path: Pat
     study = load_study(file)
     assert (study.privacy.exchange, study.privacy.trusted_sites) == (exchange, nodes <= 3)
     assert study.privacy.shares_site_metrics is (exchange == "sum")
-    assert ('exchange = "sum"' in file.read_text()) is (exchange == "sum")
+    assert f'exchange = "{exchange}"' in file.read_text()
+
+
+REMOTE = [f"--host=10.0.0.{number}" for number in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "accept"),
+    [
+        (["--data=mnist:/srv/scans", *REMOTE], "ask"),
+        (["--data=/srv/letters", *REMOTE], "ask"),
+        (["--data=table:/srv/visits.csv", "--host=10.0.0.1", "--nodes=3"], "ask"),
+        (["--data=table:/srv/visits.csv", "--accept=all", *REMOTE], "all"),
+        (REMOTE, "public"),
+        (["--nodes=3"], "all"),
+    ],
+)
+def test_real_data_beyond_loopback_needs_approval_by_default(tmp_path, arguments, accept):
+    result = _init(tmp_path / "c", *arguments)
+    assert result.exit_code == 0, result.output
+    assert load(tmp_path / "c" / "node0" / "node.toml").studies.accept == accept
+
+
+def test_approval_of_the_bundled_data_does_not_extend_to_a_dataset_that_is_added_later(tmp_path):
+    assert _init(tmp_path / "c", *REMOTE).exit_code == 0
+    file = tmp_path / "c" / "node0" / "node.toml"
+    assert is_automatic(load_study(file.with_name("study.toml")), load(file).studies)
+
+    file.write_text(file.read_text() + '\n[data.visits]\nsource = "table"\npath = "/srv/visits.csv"\n')
+    with pytest.raises(ConfigurationError, match=r"studies\.accept"):
+        load(file)
+
+
+def test_three_sites_with_real_data_are_not_marked_as_trusted(tmp_path):
+    assert _init(tmp_path / "c", "--data=mnist:/srv/scans", "--accept=all", *REMOTE).exit_code == 0
+    assert not load_study(tmp_path / "c" / "node0" / "study.toml").privacy.trusted_sites
 
 
 def test_init_derives_node_count_from_hosts(tmp_path: Path) -> None:

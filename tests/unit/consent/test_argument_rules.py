@@ -17,7 +17,7 @@ ALLOWED = {"--lr": ("0.03", "-1")}
 def script(arguments, **task):
     options = {"script": "train.py", "arguments": arguments.split()}
     settings = replace(TaskSettings(name="script", bundle=DIGEST, options=options), **task)
-    return Study(name="base", task=settings, rounds=Rounds(last=3), privacy=Privacy(sites=("a", "b", "c")))
+    return Study(name="base", task=settings, rounds=Rounds(last=3), privacy=Privacy("sealed", sites=("a", "b", "c")))
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_budget_covers_a_validation_file_but_no_dataset_that_reads_other_files()
     [
         Study("s", task=TaskSettings("statistics", data="alias", kind="analysis")),
         Study("s", task=TaskSettings("tabular", data="alias")),
-        Study("s", task=TaskSettings("script", data="alias"), privacy=Privacy(epsilon=2.0)),
+        Study("s", task=TaskSettings("script", data="alias"), privacy=Privacy("sealed", epsilon=2.0)),
     ],
 )
 def test_second_name_excludes_the_same_studies_and_names_the_key(study):

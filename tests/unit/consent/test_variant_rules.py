@@ -53,7 +53,7 @@ VALUES = [
 ]
 SPECIAL_VALUES = {
     "task.options.batch_norm": ["adaptive"],
-    "task.options.last_layer": ["lda"],
+    "task.options.last_layer": ["computed"],
     "task.options.model": [REMOVED],
     "task.options.reader": [2],
     "task.options.initialization": ["he"],

@@ -312,7 +312,7 @@ def test_rejects_signed_entries_inconsistent_with_study(log: EvidenceBuilder, re
 
 
 def test_rejects_round_without_an_approval_if_a_site_is_demoted_before_its_commit(tmp_path: Path) -> None:
-    study = Study(name="loans", privacy=Privacy(sites=tuple(FOUR_NODES)))
+    study = Study(name="loans", privacy=Privacy("sealed", sites=tuple(FOUR_NODES)))
     log = EvidenceBuilder(tmp_path, FIVE_NODES, study)
     log.start().decide("node1", "node2", "node3")
     log.decide("node1", approves=False).version()
@@ -326,7 +326,7 @@ def test_rejects_round_without_an_approval_if_a_site_is_demoted_before_its_commi
 @pytest.mark.parametrize("name", [*BUILT_IN_TRAINING_TASKS, "script", "statistics"])
 @pytest.mark.parametrize("pin", [{}, {"code": "sha256:" + "0" * 64}, {"bundle": "sha256:" + "0" * 64}])
 def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
-    study = Study(name="loans", task=TaskSettings(name, **pin), privacy=Privacy(epsilon=1.0))
+    study = Study(name="loans", task=TaskSettings(name, **pin), privacy=Privacy("sealed", epsilon=1.0))
     output = verify_with_fingerprint(tmp_path, study, f"{name} 1 (3f1c0b9a7d42)")
     assert (AS_REPORTED not in output) == study.task.is_built_in
 
@@ -334,7 +334,7 @@ def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
 @pytest.mark.parametrize("initial", [None, "study:earlier"])
 def test_private_script_has_its_own_qualification_which_omits_an_initial_model(tmp_path, initial):
     task = TaskSettings("script", bundle="sha256:" + "0" * 64)
-    study = Study(name="loans", initial=initial, task=task, privacy=Privacy(epsilon=1.0, mechanism="dp-sgd"))
+    study = Study(name="loans", initial=initial, task=task, privacy=Privacy("sealed", epsilon=1.0, mechanism="dp-sgd"))
     output = verify_with_fingerprint(tmp_path, study, "script")
     assert f"epsilon spent: 1, {IF_SCRIPT_COMPLIES}" in output
     assert ("omits the initial model" in output) == bool(initial)
@@ -348,18 +348,18 @@ def verify_with_fingerprint(folder, study, fingerprint):
 
 @pytest.mark.parametrize("fingerprint", ["", "ann", "own 1 (3f1c0b9a7d42)"])
 def test_epsilon_is_qualified_if_another_program_made_the_initial_model(tmp_path, fingerprint):
-    study = Study(name="loans", privacy=Privacy(epsilon=1.0))
+    study = Study(name="loans", privacy=Privacy("sealed", epsilon=1.0))
     assert AS_REPORTED in verify_with_fingerprint(tmp_path, study, fingerprint)
 
 
 def test_epsilon_is_qualified_if_the_study_has_an_initial_model(tmp_path):
-    study = Study(name="loans", initial="study:earlier", privacy=Privacy(epsilon=1.0))
+    study = Study(name="loans", initial="study:earlier", privacy=Privacy("sealed", epsilon=1.0))
     assert AS_REPORTED in verify_with_fingerprint(tmp_path, study, "ann 1 (3f1c0b9a7d42)")
 
 
 @pytest.mark.parametrize("spent", [0.0, 8.0])
 def test_rejects_version_with_epsilon_outside_privacy_budget(tmp_path: Path, spent: float) -> None:
-    private = Study(name="loans", privacy=Privacy(epsilon=1.0))
+    private = Study(name="loans", privacy=Privacy("sealed", epsilon=1.0))
     assert "epsilon spent: 1" in EvidenceBuilder(tmp_path, study=private).ready().version(epsilon=1.0).verify()
     with pytest.raises(VerificationError, match="budget of epsilon 1,"):
         EvidenceBuilder(tmp_path, study=private).ready().version(epsilon=spent).verify()

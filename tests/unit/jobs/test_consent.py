@@ -42,7 +42,7 @@ class Site:
 
         Path("their_task.py").write_text(CODE)
         task = TaskSettings("their_task:make", "table", code=code_digest("their_task:make", Path.cwd()))
-        self.study = Study("digits", task=task, privacy=Privacy(trusted_sites=True))
+        self.study = Study("digits", task=task, privacy=Privacy("sealed", trusted_sites=True))
         self.propose()
 
     def propose(self, by="node1", **changes):

@@ -75,7 +75,7 @@ def test_images_are_loaded_only_by_an_idle_trainer():
 
 @pytest.mark.parametrize("kind", get_args(ReadinessProblem))
 def test_private_study_reveals_nothing_that_depends_on_a_row(kind):
-    readiness, study = track(Study("private", task=TaskSettings("tabular"), privacy=Privacy(epsilon=1.0)))
+    readiness, study = track(Study("private", task=TaskSettings("tabular"), privacy=Privacy("sealed", epsilon=1.0)))
     readiness.on_dry_run(study.order.id, DryRunResult(state="failed", problem=kind))
 
     is_public = kind in ("missing-dataset", "missing-software", "privacy-budget", "missing-column")

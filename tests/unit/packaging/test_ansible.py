@@ -2,11 +2,13 @@
 
 import itertools
 import json
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
 
 import jinja2
+import jinja2.nativetypes
 import yaml
 
 from appliance.common.wrapping import format_warning
@@ -63,6 +65,27 @@ def test_kernel_settings_change_only_on_request() -> None:
     assert requested() == 0
     assert requested(p2pfl_node_tcp_buffer_mib=32) == 1
     assert requested(p2pfl_node_tcp_buffer_mib=32, p2pfl_node_tcp_congestion_control="bbr") == 2
+
+
+@pytest.mark.parametrize(
+    ("data", "address", "accept"),
+    [
+        ({"digits": {"source": "digits", "shard": 1, "shards": 5}}, "192.0.2.1", "all"),
+        ({"digits": {"source": "digits"}, "letters": {"path": "/srv/letters"}}, "192.0.2.1", "ask"),
+        ({"visits": {"source": "table", "path": "/srv/visits.csv"}}, "127.example.org", "ask"),
+        ({"visits": {"source": "table", "path": "/srv/visits.csv"}}, "127.0.0.2", "all"),
+    ],
+)
+def test_real_data_beyond_loopback_needs_approval_by_default(data, address, accept):
+    environment = jinja2.nativetypes.NativeEnvironment()
+    environment.filters |= {"bool": bool, "flatten": lambda lists: sum(lists, [])}  # noqa: RUF017 - a few keys
+    environment.filters["difference"] = lambda items, others: set(items).difference(others)
+    environment.tests["match"] = lambda text, pattern: re.match(pattern, text) is not None
+
+    variables = {"p2pfl_node_data": data, "p2pfl_node_addresses": {"node1": "localhost", "node2": address}}
+    for name in ("p2pfl_node_has_only_public_data", "p2pfl_node_is_on_loopback"):
+        variables[name] = environment.from_string(_read("vars")[name]).render(variables)
+    assert environment.from_string(_read("defaults")["p2pfl_node_accept"]).render(variables) == accept
 
 
 def test_nested_settings_become_toml() -> None:

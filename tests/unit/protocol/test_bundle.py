@@ -80,4 +80,6 @@ def test_only_lines_of_the_bundle_are_locations():
 def test_app_can_not_claim_an_epsilon():
     study = Study("a", task=TaskSettings("flower", bundle=Bundle(FILES).digest), rounds=Rounds(last=1))
     assert not find_study_error(study)
-    assert find_study_error(msgspec.structs.replace(study, privacy=Privacy(epsilon=1))).startswith("privacy.epsilon")
+    assert find_study_error(msgspec.structs.replace(study, privacy=Privacy("sealed", epsilon=1))).startswith(
+        "privacy.epsilon"
+    )

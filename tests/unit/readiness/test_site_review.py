@@ -30,7 +30,7 @@ def site(tmp_path):
 
 async def test_spent_budget_is_reported_without_the_data(site):
     task = TaskSettings("tabular", data="biopsies", options={"label": "y", "classes": ["0", "1"], "numbers": ["x"]})
-    study = Study("loans", task=task, privacy=Privacy(epsilon=2.75), rounds=Rounds(last=2))
+    study = Study("loans", task=task, privacy=Privacy("sealed", epsilon=2.75), rounds=Rounds(last=2))
     assert not find_budget_shortage(study, site.config)
 
     earlier = replace(study, name="earlier")

@@ -151,13 +151,13 @@ def test_columns_include_those_that_select_split_and_identify(study):
 
 
 def test_computed_last_layer_is_among_what_is_sent():
-    study = changed(IMAGES, "task.options", IMAGES.task.options | {"last_layer": "lda"})
+    study = changed(IMAGES, "task.options", IMAGES.task.options | {"last_layer": "computed"})
     assert "covariance" in summary(study)["you send"]
     assert "covariance" not in summary(IMAGES)["you send"]
 
 
 def test_computed_last_layer_is_unusual_and_its_risk_has_the_figure():
-    study = changed(IMAGES, "task.options", IMAGES.task.options | {"last_layer": "lda"})
+    study = changed(IMAGES, "task.options", IMAGES.task.options | {"last_layer": "computed"})
     assert "last_layer" in summary(study)["unusual"]
     assert "one image in three" in summary(study)["main risk"]
     assert "one image in three" not in summary(IMAGES)["main risk"]

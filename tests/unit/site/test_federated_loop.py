@@ -215,7 +215,7 @@ def test_state_of_a_diverged_round_is_not_kept(tmp_path, script_directory):
 
 
 def test_study_with_a_privacy_budget_is_refused(tmp_path):
-    study = OneSiteStudy(tmp_path, [1], privacy=Privacy(epsilon=1.0))
+    study = OneSiteStudy(tmp_path, [1], privacy=Privacy("sealed", epsilon=1.0))
     with pytest.raises(OperatorError, match="epsilon"), study.running():
         next(Script().loop(1, **study.arguments))
 

@@ -66,7 +66,7 @@ def ledger(monkeypatch):
 @pytest.fixture
 def new_study(tmp_path_factory, monkeypatch, ledger):
     def create(rounds=(1,), epochs=1):
-        privacy = Privacy(epsilon=9.0, mechanism="dp-sgd")
+        privacy = Privacy("sealed", epsilon=9.0, mechanism="dp-sgd")
         folder = tmp_path_factory.mktemp("node")
         study = OneSiteStudy(folder, rounds, epochs=epochs, privacy=privacy, order={"recorded_studies": ()})
         monkeypatch.setenv(STUDY_VARIABLE, f"s@{study.study.digest}")

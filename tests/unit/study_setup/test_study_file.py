@@ -3,6 +3,12 @@
 from pathlib import Path
 from typing import Any
 
+import contextlib
+import tomllib
+import msgspec
+from msgspec.structs import replace
+from appliance.common.errors import OperatorError
+from appliance.study_setup.start_rules import ANY_CLUSTER, validate_start
 import msgspec
 import pytest
 from hypothesis import given
@@ -15,7 +21,6 @@ from appliance.protocol.study_validation import find_initial_error, find_study_e
 from appliance.study_setup.start_rules import validate_initial_model
 from appliance.study_setup.study_file import (
     load_study,
-    load_study_with_warning,
     parse_study,
     read_initial_model,
     render_study,
@@ -189,37 +194,39 @@ def test_large_model_starts_if_it_fits_or_is_not_sealed(study: Study, size: int)
 
 
 SEALED_WARNING = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
-SECAGG_HINT = f'{SEALED_WARNING}For secure aggregation, set exchange = "sum".'
+
+
+def test_unset_exchange_means_secure_aggregation():
+    implicit, explicit = (parse_study(f'name = "s"
+{text}', "") for text in ("", 'privacy.exchange = "sum"'))
+    assert implicit.digest == explicit.digest
+    assert study_from_mapping({"name": "s"}) == explicit
 
 
 @pytest.mark.parametrize(
-    ("text", "members", "notice"),
+    ("text", "members"),
     [
-        ("", 3, SECAGG_HINT),
-        ("[privacy]\nepsilon = 3\n[rounds]\nlast = 5", 3, SECAGG_HINT),
-        ('aggregation.strategy = "fedadam"', 5, SECAGG_HINT),
-        ("delivery.window_s = 0", 3, f"{SECAGG_HINT[:-1]}, and remove the [delivery] section."),
-        ('privacy.exchange = "sealed"', 3, ""),
-        ('privacy.exchange = "sum"', 3, ""),
-        ('aggregation.strategy = "median"', 5, ""),
-        ("privacy.trusted_sites = true", 2, ""),
+        ('aggregation.strategy = "median"', 5),
+        ("delivery.window_s = 0", 3),
+        ('delivery = { mode = "broadcast", compression = "int8" }', 3),
+        ("privacy.trusted_sites = true", 1),
     ],
 )
-def test_unset_exchange_warns_if_secure_aggregation_is_possible(
-    tmp_path: Path, text: str, members: int, notice: str
-) -> None:
-    file = tmp_path / "s.toml"
-    file.write_text(f'name = "s"\n{text}', encoding="utf-8-sig")
-    study, warning = load_study_with_warning(file, members)
-    assert warning == notice
-    assert study == load_study(file)
+def test_error_names_the_other_exchange_if_the_study_rules_out_a_sum(text, members):
+    content = tomllib.loads(f'name = "s"
+{text}')
+    study = msgspec.convert(content, Study)
+    assert 'privacy.exchange = "sealed"' in find_study_error(study, members)
+    assert not find_study_error(replace(study, privacy=replace(study.privacy, exchange="sealed")), members)
 
 
-def test_unset_exchange_means_sealed_and_has_stable_digest() -> None:
-    """Approvals and privacy ledgers are keyed by this digest."""
-    implicit, explicit = (parse_study(f'name = "s"\n{text}', "") for text in ("", 'privacy.exchange = "sealed"'))
-    assert implicit.privacy.exchange == "sealed"
-    assert implicit.digest == explicit.digest
+@pytest.mark.parametrize(("spelling", "starts"), [("lda", False), ("computed", True)])
+def test_last_layer_is_computed_with_either_spelling_but_only_the_chosen_one_starts(spelling, starts):
+    task = TaskSettings("image-classification", options={"classes": ["a", "b"], "last_layer": spelling})
+    study = Study("s", task=task)
+    assert study.computes_last_layer
+    with contextlib.nullcontext() if starts else pytest.raises(OperatorError, match="last_layer"):
+        validate_start(study, ANY_CLUSTER)
     assert implicit.digest == "sha256:f4835a45a2ae0ab5185c234bca5b174c2fff695b0222c31701ca82fb6155ab13"
 
 

@@ -232,7 +232,7 @@ def test_private_round_omits_bad_sample_and_only_check_names_it(tmp_path, part, 
     data = damaged(part, value)
     task = CustomTask(LINEAR, data, held_out=data)
     study = Study(
-        "dp", training=Training(batch_size=100, epochs=3), rounds=Rounds(last=2), privacy=Privacy(epsilon=8.0)
+        "dp", training=Training(batch_size=100, epochs=3), rounds=Rounds(last=2), privacy=Privacy("sealed", epsilon=8.0)
     )
     trainer = Trainer(study.training, task, account=open_account(tmp_path, "digits", None, study, task))
     assert train(trainer) is not None

@@ -160,7 +160,7 @@ def test_export_needs_and_includes_trained_layers(tmp_path):
 
 
 def test_privacy_budget_rejects_local_layers(tmp_path):
-    study = Study("dp", rounds=Rounds(last=2), privacy=Privacy(epsilon=1.0))
+    study = Study("dp", rounds=Rounds(last=2), privacy=Privacy("sealed", epsilon=1.0))
     with pytest.raises(OperatorError, match="local_layers"):
         open_account(tmp_path, "digits", None, study, CustomTask(Tied, local_layers=("outwards",)))
 

@@ -64,7 +64,7 @@ def test_shared_state_keeps_a_version_that_has_trained_and_a_private_one_has_not
     recorded = DataState(packages={"other": "0.19"})
     state = DataState(changes=1, packages={"unlisted": "1"})
     assert state.to_share(Study(name="s", task=TASK), recorded) == DataState(changes=1, packages={"other": "0.19"})
-    assert state.to_share(Study(name="s", task=TASK, privacy=Privacy(epsilon=1.0)), recorded) == recorded
+    assert state.to_share(Study(name="s", task=TASK, privacy=Privacy("sealed", epsilon=1.0)), recorded) == recorded
 
 
 def test_site_that_lacks_a_recorded_framework_is_told_to_prepare():

@@ -126,7 +126,7 @@ def test_input_l1_thresholds_only_the_first_parameter():
 @pytest.mark.slow
 def test_privacy_plan_accounts_for_the_steps_that_are_taken():
     def plan(training):
-        study = Study("s", training=training, rounds=Rounds(last=2), privacy=Privacy(epsilon=3.0))
+        study = Study("s", training=training, rounds=Rounds(last=2), privacy=Privacy("sealed", epsilon=3.0))
         return calibrate_plan(study, full_budget_sigma(study), train_size=640, validation_size=100)
 
     assert plan(Training(steps=20)) == plan(Training(epochs=2))

@@ -82,7 +82,7 @@ def test_approval_of_variants_does_not_cover_the_key(tmp_path, original):
 
 def test_auto_approver_leaves_the_study_to_the_operator():
     log = Log()
-    log.start("lower", task=STUDY.task, privacy=Privacy(min_validation_samples=3))
+    log.start("lower", task=STUDY.task, privacy=Privacy("sealed", min_validation_samples=3))
     log.start("usual", task=STUDY.task)
     [request] = AutoApprover("node1", accept_code=True).poll(log.studies, 100.0)
     assert request.change.study == "usual"

@@ -22,7 +22,7 @@ from appliance.local.cluster_checks import (
 from appliance.local.demo.fraud.payments import BANKS, FRAUD_TYPES, MISSING_FRAUD_TYPES, SHOPS, generate_payments
 from appliance.local.simulation.simulation import Simulation
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
-from appliance.protocol.settings import Data, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 
@@ -142,7 +142,7 @@ def _is_finished(cluster: LocalCluster) -> bool:
 
 def train_baselines(directory: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
     """Return the F1 of each bank's local-only model and of a centralized model, with the same network and rounds."""
-    study = Study(name="fraud", task=TASK, training=TRAINING)
+    study = Study(name="fraud", task=TASK, training=TRAINING, privacy=Privacy(exchange="sealed"))  # one site has no sum
     simulation = Simulation(study, banks, directory)
     local_only = [metrics.f1 or 0.0 for metrics in simulation.train_local_only(ROUNDS)]
 

@@ -22,7 +22,9 @@ from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
 
 OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["a", "b"]}
-STUDY = Study("new", task=TaskSettings("tabular", "table", options=OPTIONS), privacy=Privacy(trusted_sites=True))
+STUDY = Study(
+    "new", task=TaskSettings("tabular", "table", options=OPTIONS), privacy=Privacy("sealed", trusted_sites=True)
+)
 OLD = replace(STUDY, name="digits")
 
 pytestmark = pytest.mark.slow
@@ -59,7 +61,7 @@ def check(config, study):
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"privacy": Privacy()}, "privacy"),
+        ({"privacy": Privacy("sealed")}, "privacy"),
         ({"rounds": Rounds(quorum=3)}, "rounds.quorum"),
         ({"privacy": Privacy("sum"), "rounds": Rounds(validation_only=("clinic",))}, "rounds.validation_only"),
     ],
@@ -89,7 +91,7 @@ def test_failure_on_a_batch_is_reported_before_the_cluster_is_found_too_small(co
 
 def test_small_site_is_warned_of_noisy_column_statistics(config):
     # The warning depends on the noisy row count. This epsilon puts its threshold far above that noise.
-    result = check(config, replace(STUDY, rounds=Rounds(last=1), privacy=Privacy(epsilon=1.0)))
+    result = check(config, replace(STUDY, rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=1.0)))
     assert result.exit_code == 0, result.output
     assert "column statistics" in " ".join(result.stdout.split())
 
@@ -156,7 +158,9 @@ def test_private_study_is_checked_against_the_sites_ledger(config):
     ledger = config.parent / "state/trainer/privacy/table.json"
     ledger.parent.mkdir(parents=True)
     ledger.write_text("damaged")
-    result = check(config, replace(STUDY, privacy=Privacy(trusted_sites=True, epsilon=1.0), rounds=Rounds(last=1)))
+    result = check(
+        config, replace(STUDY, privacy=Privacy("sealed", trusted_sites=True, epsilon=1.0), rounds=Rounds(last=1))
+    )
     assert result.exit_code == 1
     assert f"{ledger} is damaged" in result.stderr
 

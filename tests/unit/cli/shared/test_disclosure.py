@@ -21,18 +21,18 @@ def shared_texts(study, site):
 
 @pytest.mark.parametrize(
     ("privacy", "rows", "warns"),
-    [(ROUNDED, 11, True), (ROUNDED, 12, False), (SHARED, 9, True), (SHARED, 10, False), (Privacy(), 11, False)],
+    [(ROUNDED, 11, True), (ROUNDED, 12, False), (SHARED, 9, True), (SHARED, 10, False), (Privacy("sealed"), 11, False)],
 )
 def test_no_metrics_warning_counts_rows_after_rounding(privacy: Privacy, rows: int, warns: bool) -> None:
     assert bool(no_metrics_warning(replace(FIRST, privacy=privacy), rows)) is warns
 
 
-@pytest.mark.parametrize("privacy", [SHARED, Privacy(), Privacy("sum", epsilon=1.0)])
+@pytest.mark.parametrize("privacy", [SHARED, Privacy("sealed"), Privacy("sum", epsilon=1.0)])
 def test_rounding_report_is_empty_if_study_uses_all_rows(privacy: Privacy) -> None:
     assert list(rounding_report(privacy, 479, 120)) == []
 
 
-@pytest.mark.parametrize(("privacy", "is_named"), [(SHARED, True), (ROUNDED, False), (Privacy(), False)])
+@pytest.mark.parametrize(("privacy", "is_named"), [(SHARED, True), (ROUNDED, False), (Privacy("sealed"), False)])
 def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy, is_named: bool) -> None:
     lines = shared_texts(replace(FIRST, privacy=privacy), "node0")
     assert any("metrics at this site" in line for line in lines) is is_named

@@ -252,7 +252,8 @@ async def test_show_warns_of_study_with_same_base_model_and_seed(folder: Path, f
 
 @pytest.mark.parametrize("command", [("study", "refuse", "loans"), ("member", "remove", "node1")])
 @pytest.mark.parametrize(
-    ("privacy", "warns"), [(Privacy("sum"), True), (Privacy("sum", trusted_sites=True), False), (Privacy(), False)]
+    ("privacy", "warns"),
+    [(Privacy("sum"), True), (Privacy("sum", trusted_sites=True), False), (Privacy("sealed"), False)],
 )
 async def test_refusal_and_removal_warn_of_second_sum_before_their_request(
     folder: Path, fake: FakeNode, command: tuple[str, ...], privacy: Privacy, warns: bool
@@ -393,7 +394,7 @@ def _check(folder: Path, study: Study) -> Result:
 
 def test_check_dry_runs_unapproved_study_and_leaves_no_files(folder: Path) -> None:
     before = {path for path in folder.rglob("*") if path.name != "tried.toml"}
-    result = _check(folder, Study("digits", privacy=Privacy(trusted_sites=True)))
+    result = _check(folder, Study("digits", privacy=Privacy("sealed", trusted_sites=True)))
     assert result.exit_code == 0, result.output
     first, *report = result.stdout.splitlines()
     assert first == f"{folder / 'tried.toml'}: this site can run the study digits"

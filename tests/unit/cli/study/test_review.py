@@ -85,7 +85,7 @@ def site(tmp_path, monkeypatch):
 
 
 async def test_variants_of_a_study_that_finished_without_this_site_leave_no_approval(site):
-    study = Study("loans", privacy=Privacy(sites=("node0", "node1", "node2")))
+    study = Study("loans", privacy=Privacy("sealed", sites=("node0", "node1", "node2")))
     finished = details(study)
     site.node.details = [replace(finished, view=replace(finished.view, state="finished"), refused_by=["node0"])]
 

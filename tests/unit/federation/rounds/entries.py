@@ -17,7 +17,7 @@ from appliance.protocol.operator_requests import Change, CommittedChange, SetApp
 from appliance.protocol.settings import Delivery, Models, Privacy
 from appliance.protocol.study import InitialModel, Study
 
-STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy(trusted_sites=True))
+STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy("sealed", trusted_sites=True))
 INITIAL_MODEL = InitialModel(compute_digest(b"m0"))
 
 

@@ -54,7 +54,7 @@ def test_entry_is_decodable_with_maximal_sample_counts() -> None:
 def test_reported_epsilon_never_decreases() -> None:
     """An absent site lags behind, and a rollback does not refund privacy budget."""
     state, _ = _open_round()
-    state.plan = round_plan(model(0, epsilon=1.5), privacy=Privacy(trusted_sites=True, epsilon=2.0))
+    state.plan = round_plan(model(0, epsilon=1.5), privacy=Privacy("sealed", trusted_sites=True, epsilon=2.0))
     state.record_status("node1", UpdateReady(1, 1, epsilon=1.2), 0.0)
     assert state.build_global_model(1, "node0", Monotonic(5.0)).epsilon == 1.5
     state.record_status("node2", UpdateReady(1, 1, epsilon=1.8), 0.0)

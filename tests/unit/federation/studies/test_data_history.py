@@ -134,7 +134,7 @@ def test_private_study_records_only_the_versions_of_its_packages(state, is_recor
     log = Log()
     log.studies.protocol = 7
     task = TaskSettings(requirements={"peft": "1"})
-    log.start("s", *SITES[1:], task=task, privacy=Privacy(epsilon=1.0), rounds=Rounds(last=5))
+    log.start("s", *SITES[1:], task=task, privacy=Privacy("sealed", epsilon=1.0), rounds=Rounds(last=5))
     log.train("s", None)
 
     report = ReportData("s", log.studies.by_name["s"].digest, log.studies.next_round, state)

@@ -33,7 +33,7 @@ class History(Log):
         self.studies.protocol = protocol
 
     def request(self, name, budget, initial=None, last=9, fingerprint=None, mechanism=UNSET, **changes):
-        privacy = Privacy(trusted_sites=True, epsilon=budget, mechanism=mechanism)
+        privacy = Privacy("sealed", trusted_sites=True, epsilon=budget, mechanism=mechanism)
         study = replace(STUDY, name=name, initial=initial, privacy=privacy, rounds=Rounds(last=last), **changes)
         first = InitialModel(compute_digest(name.encode()))
         if study.task.bundle:

@@ -169,7 +169,7 @@ def rollback_reason(before, version, absent=()):
     )
 
 
-SEALED_STUDY = Study("s", rounds=Rounds(last=9), privacy=Privacy(trusted_sites=True, epsilon=2.0))
+SEALED_STUDY = Study("s", rounds=Rounds(last=9), privacy=Privacy("sealed", trusted_sites=True, epsilon=2.0))
 TRAINED = [*started(SEALED_STUDY), model(1, updates=4, epsilon=1.0), model(2, updates=4, judged=GOOD, epsilon=1.0)]
 NEXT = model(3, updates=3, epsilon=1.5)
 TO_BEST = rollback(3, 1, judged=BAD, because=rollback_reason(TRAINED, 2), epsilon=1.0)

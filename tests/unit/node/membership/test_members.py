@@ -11,7 +11,7 @@ from appliance.sdk.views.members import MembersView
 from tests.memberships import make_membership
 
 NODE0, NODE1, NODE2 = Member("10.0.0.1"), Member("10.0.0.2"), Member("10.0.0.3", 8000, 8001)
-TRUSTED_SITES = Privacy(trusted_sites=True)
+TRUSTED_SITES = Privacy("sealed", trusted_sites=True)
 CURRENT = MembersView({"node0": NODE0, "node1": NODE1}, {"node2": NODE2})
 
 

@@ -219,7 +219,7 @@ def test_study_view_reports_too_few_sites() -> None:
 
 
 def test_study_view_reports_spent_privacy_budget() -> None:
-    privacy = Privacy(trusted_sites=True, epsilon=8.0)
+    privacy = Privacy("sealed", trusted_sites=True, epsilon=8.0)
     core = new_core(study=replace(STUDY, rounds=Rounds(last=9), privacy=privacy))
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
     [state] = core.studies.by_name.values()

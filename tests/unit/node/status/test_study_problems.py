@@ -8,14 +8,16 @@ from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
 from appliance.node.status.cluster_health import spare_sites
 from appliance.node.status.data_warnings import DataWarning, data_fault
+from appliance.node.status.study_details import norm_limit_view
 from appliance.node.status.study_findings import has_unchanged_weights, is_without_metrics, study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
-from appliance.protocol.model_metadata import GlobalModel, Metrics, Norms, SiteReport
+from appliance.protocol.model_metadata import GlobalModel, LimitedRounds, Metrics, Norms, SiteReport
 from appliance.protocol.settings import Aggregation, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel, Study
+from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.model_versions import resolve_alias
 from appliance.sdk.views.status import Status
-from appliance.sdk.views.studies import SiteView, StallView
+from appliance.sdk.views.studies import SiteView, StallView, StudyDetails
 from tests.end_to_end.browser.scenes import NODES, healthy, study
 
 ROUNDS = Rounds()
@@ -152,6 +154,28 @@ def test_automatic_pause_is_problem_with_last_reason() -> None:
     [problem] = healthy(studies=[study(state="paused", problems=study_findings(state, 3)[0])]).problems
     assert (problem.command, problem.stops) == ("p2pfl-node study resume digits", True)
     assert "the sum is not finite" in problem.what
+
+
+def test_site_with_a_large_update_is_named_although_nothing_limits_it():
+    state = trained()
+    norms = {"node0": Norms(1.0), "node1": Norms(1.0), "node2": Norms(16.0)}
+    reports = {site: SiteReport(100, None, each, min_limits=each) for site, each in norms.items()}
+    state.progress = Progress(sites=SiteHistory({2: reports}))
+    problems, _ = study_findings(state, 3)
+    assert [(each.kind, each.node) for each in problems] == [("large-update", "node2")]
+    assert norm_limit_view(state) is None
+
+
+def test_limit_that_acted_in_a_stored_study_without_the_key_is_in_its_methods():
+    state = trained()
+    norms = {"node0": Norms(1.0), "node1": Norms(1.0), "node2": Norms(16.0)}
+    reports = {site: SiteReport(100, None, each) for site, each in norms.items()}
+    state.progress = Progress(sites=SiteHistory({1: reports, 2: reports}))
+    limit = norm_limit_view(state)
+    assert limit.sites == {"node2": LimitedRounds(count=2, first=2, last=3)}
+
+    methods = describe_methods(StudyDetails(study(), state.study, state.digest, "node0", 0.0, norm_limit=limit))
+    assert "node2" in dict(methods.model)["Norm limit"]
 
 
 def test_limited_site_is_problem_until_study_ends_and_heavy_site_is_no_finding() -> None:

@@ -40,7 +40,7 @@ def points(rows: int = 200, columns: int = 4) -> Tensor:
 
 
 def study(name: str = "points", epsilon: float | None = 8.0, last: int | None = 3) -> Study:
-    return Study(name, training=TRAINING, rounds=Rounds(last=last), privacy=Privacy(epsilon=epsilon))
+    return Study(name, training=TRAINING, rounds=Rounds(last=last), privacy=Privacy("sealed", epsilon=epsilon))
 
 
 def account(directory: Path, task: Task | None = None, limit: float | None = None, **settings: Any) -> PrivacyAccount:

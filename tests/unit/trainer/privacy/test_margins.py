@@ -20,7 +20,11 @@ from appliance.trainer.privacy.noisy_statistics import privatize_counts
 pytestmark = pytest.mark.slow
 
 SITES = ("a", "b", "c")
-MODES = [Privacy(epsilon=1.0), Privacy("sum", epsilon=1.0), Privacy("sum", epsilon=1.0, site_metrics="shared")]
+MODES = [
+    Privacy("sealed", epsilon=1.0),
+    Privacy("sum", epsilon=1.0),
+    Privacy("sum", epsilon=1.0, site_metrics="shared"),
+]
 
 
 class Site:
@@ -37,7 +41,7 @@ class Site:
 @pytest.mark.parametrize("epsilon", [0.05, 1.0, 8.0, 200.0])
 @pytest.mark.parametrize("delta", [1e-12, 1e-5, 0.01])
 def test_sigma_matches_the_accountant(epsilon, delta):
-    study = Study("s", rounds=Rounds(last=1), privacy=Privacy(epsilon=epsilon, delta=delta))
+    study = Study("s", rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=epsilon, delta=delta))
     assert metric_noise(study).size * SIZES_FRACTION**0.5 == pytest.approx(full_budget_sigma(study), rel=0.01)
 
 

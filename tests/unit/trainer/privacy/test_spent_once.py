@@ -19,7 +19,7 @@ OPENED = LedgerEntry.new("a", PLAN)
 WHOLE = OPENED.with_charge(2)
 LIMIT = 1.2
 """One ``WHOLE`` entry fits, and two do not."""
-A = Study("a", task=TaskSettings(data="rows"), rounds=Rounds(last=2), privacy=Privacy(epsilon=1.0))
+A = Study("a", task=TaskSettings(data="rows"), rounds=Rounds(last=2), privacy=Privacy("sealed", epsilon=1.0))
 B = Study("b", task=A.task, rounds=A.rounds, privacy=A.privacy)
 TRAINED = RecordedStudy.of_study(A, rounds=2, last_round=7)
 

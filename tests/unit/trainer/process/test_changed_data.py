@@ -112,7 +112,7 @@ def test_private_round_of_trees_is_sent_again_for_free(tmp_path):
 
 
 def test_private_round_is_sent_again_for_free_and_the_row_count_stays(tmp_path):
-    site = Site(tmp_path, replace(STUDY, privacy=Privacy(epsilon=8.0)))
+    site = Site(tmp_path, replace(STUDY, privacy=Privacy("sealed", epsilon=8.0)))
     spent = site.trainer.epsilon
     export(site.table, 200)
     assert site.execute("train", site.base) == site.first
@@ -132,7 +132,7 @@ def test_trees_refuse_a_repeated_round_on_other_rows(tmp_path):
 
 
 def test_new_private_study_asks_for_column_counts_and_a_request_for_sums_spends_nothing(tmp_path):
-    study = msgspec.structs.replace(STUDY, rounds=Rounds(last=3), privacy=Privacy(epsilon=8.0))
+    study = msgspec.structs.replace(STUDY, rounds=Rounds(last=3), privacy=Privacy("sealed", epsilon=8.0))
     site = Site(tmp_path, study)
     trainer = site.trainer
     initial = describe_initial_model(study, site.base, compute_digest(site.base), trainer.fingerprint, trainer)

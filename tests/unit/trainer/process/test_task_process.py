@@ -264,7 +264,7 @@ def _cpu_ticks(process: int) -> int:
 
 @pytest.mark.release
 def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: TrainerProcess) -> None:
-    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=8.0))
     trainer.approvals.add(limited, "alice")
     first = trainer.execute("first", study=limited)
     assert (first.classes, first.metrics) == (0, ())
@@ -283,7 +283,7 @@ def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkey
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['dp_accounting'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     trainer = TrainerProcess(tmp_path)
-    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0))
+    limited = msgspec.structs.replace(trainer.study, rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=8.0))
     trainer.approvals.add(limited, "alice")
     message = "the library dp-accounting is not installed; install it in the Python environment of the trainer"
     with trainer.node, trainer.start() as process:
@@ -293,7 +293,10 @@ def test_missing_library_error_names_library_and_not_data(tmp_path: Path, monkey
         finally:
             process.kill()
     plan = ClusterPlan(
-        nodes=1, base_port=free_ports(10), rounds=limited.rounds, privacy=Privacy(epsilon=8.0, trusted_sites=True)
+        nodes=1,
+        base_port=free_ports(10),
+        rounds=limited.rounds,
+        privacy=Privacy("sealed", epsilon=8.0, trusted_sites=True),
     )
     [file] = create_cluster(tmp_path / "checked", plan)
     checked = subprocess.run(cli("check", "--config", file), capture_output=True, text=True, check=False)

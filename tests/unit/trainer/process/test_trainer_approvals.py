@@ -18,7 +18,7 @@ from appliance.trainer.programs.program_data import ProgramData
 from appliance.trainer.programs.runner import ProgramRunner
 from tests.unit.consent.test_argument_rules import ALLOWED, script
 
-ORIGINAL = Study(name="base", rounds=Rounds(last=3), privacy=Privacy(sites=("a", "b", "c"), epsilon=1.0))
+ORIGINAL = Study(name="base", rounds=Rounds(last=3), privacy=Privacy("sealed", sites=("a", "b", "c"), epsilon=1.0))
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_false_claim_of_the_node_is_rejected(new_trainer, claim):
 def test_changed_data_ends_the_approval_of_variants_without_epsilon(approvals, new_trainer):
     new_trainer().admit_data(order("private"), lambda: DataState(revision=4))
 
-    plain = replace(ORIGINAL, name="plain", privacy=Privacy(sites=("a", "b", "c")))
+    plain = replace(ORIGINAL, name="plain", privacy=Privacy("sealed", sites=("a", "b", "c")))
     approvals.add(plain, "root")
     approvals.add_variants(VariantApproval(study=plain, proposer="a", started_at=1.0, initial_model=None, count=2))
     original = WorkOrder(kind="train", round=1, base=None, study=plain, started_at=1.0)

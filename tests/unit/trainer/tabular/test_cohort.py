@@ -217,7 +217,7 @@ def test_derived_group_of_one_row_trains_like_an_empty_one(tmp_path):
 def test_selection_is_refused_with_epsilon(tmp_path, options):
     task = TaskSettings(name="tabular", options=OPTIONS | options)
     with pytest.raises(OperatorError, match="epsilon"):
-        task_type(task).validate(Study("private", task=task, privacy=Privacy(epsilon=1.0)))
+        task_type(task).validate(Study("private", task=task, privacy=Privacy("sealed", epsilon=1.0)))
     with pytest.raises(OperatorError, match="epsilon"):
         load(write(tmp_path, patients()), ReadMode.PRIVATE, **options)
 

@@ -183,7 +183,7 @@ def test_table_without_any_label_gives_empty_sets(tmp_path, label):
     path = tmp_path / "table.csv"
     path.write_text("x,y\n" + "0.5,\n0.7,\n" * 50)
     task = TaskSettings("tabular", "d", options={"label": "y", "numbers": ["x"], **label})
-    study = Study("s", task=task, rounds=Rounds(last=1), privacy=Privacy(epsilon=1.0))
+    study = Study("s", task=task, rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=1.0))
 
     loaded, _ = load_site_task(study, {"d": Data("table", path)}, tmp_path, None, node="a", strict=False, history=None)
     assert (len(loaded.training), len(loaded.held_out)) == (0, 0)
@@ -241,7 +241,7 @@ def amounts(tmp_path):
 def test_private_trainer_keeps_the_declared_mark_and_logs_the_odd_row(tmp_path, amounts, caplog):
     amounts.write_text(amounts.read_text() + "950.5;1,5;0\n")
     task = TaskSettings("tabular", "d", options=OPTIONS)
-    study = Study("s", task=task, rounds=Rounds(last=1), privacy=Privacy(epsilon=1.0))
+    study = Study("s", task=task, rounds=Rounds(last=1), privacy=Privacy("sealed", epsilon=1.0))
     arguments = study, {"d": Data("table", amounts, decimal=",")}, Machine(), tmp_path, None
     assert np.nanmin(create_trainer(*arguments).task.training.features.numpy()) > 38_000
     assert any(record.levelname == "WARNING" and "line 302" in record.message for record in caplog.records)

@@ -74,7 +74,9 @@ def test_categories_with_buckets_are_a_problem_only_if_no_row_matches(tmp_path):
     assert read(tmp_path, "abc", unlisted_buckets=8).notes[0].problem is None
 
 
-@pytest.mark.parametrize(("privacy", "shared"), [(Privacy(), "unknown-class"), (Privacy(epsilon=1.0), "other")])
+@pytest.mark.parametrize(
+    ("privacy", "shared"), [(Privacy("sealed"), "unknown-class"), (Privacy("sealed", epsilon=1.0), "other")]
+)
 def test_failure_is_shared_until_a_retry_progresses_and_without_its_kind_under_dp(privacy, shared):
     async def scenario():
         queue = WorkQueue(lambda: 0.0, None)

@@ -138,7 +138,9 @@ def test_interval_of_the_first_trees_is_calibrated(distribution, sites):
 
 @pytest.mark.release
 def test_class_weights_shift_probabilities_in_table_without_numbers(sites):
-    study = replace(make_study("binary", numbers=[], class_weights=[1, 9]), privacy=Privacy(trusted_sites=True))
+    study = replace(
+        make_study("binary", numbers=[], class_weights=[1, 9]), privacy=Privacy("sealed", trusted_sites=True)
+    )
     model = load_model(parse_options(study.task.options), simulate(study, sites).last_model)
     assert model(torch.tensor([[1.0], [2.0]])).softmax(1)[:, 1].tolist() == pytest.approx([0.5, 0.988], abs=0.08)
 
