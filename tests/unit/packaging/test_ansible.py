@@ -9,6 +9,7 @@ from typing import Any
 
 import jinja2
 import jinja2.nativetypes
+import pytest
 import yaml
 
 from appliance.common.wrapping import format_warning

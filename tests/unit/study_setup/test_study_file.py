@@ -1,24 +1,21 @@
 """Parsing and rendering study files: an error is one line with the file, the key and the allowed values."""
 
+import contextlib
+import tomllib
 from pathlib import Path
 from typing import Any
 
-import contextlib
-import tomllib
-import msgspec
-from msgspec.structs import replace
-from appliance.common.errors import OperatorError
-from appliance.study_setup.start_rules import ANY_CLUSTER, validate_start
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_initial_error, find_study_error
-from appliance.study_setup.start_rules import validate_initial_model
+from appliance.study_setup.start_rules import ANY_CLUSTER, validate_initial_model, validate_start
 from appliance.study_setup.study_file import (
     load_study,
     parse_study,
@@ -197,8 +194,7 @@ SEALED_WARNING = "privacy.exchange is not set and defaults to sealed: the aggreg
 
 
 def test_unset_exchange_means_secure_aggregation():
-    implicit, explicit = (parse_study(f'name = "s"
-{text}', "") for text in ("", 'privacy.exchange = "sum"'))
+    implicit, explicit = (parse_study(f'name = "s"\n{text}', "") for text in ("", 'privacy.exchange = "sum"'))
     assert implicit.digest == explicit.digest
     assert study_from_mapping({"name": "s"}) == explicit
 
@@ -213,8 +209,7 @@ def test_unset_exchange_means_secure_aggregation():
     ],
 )
 def test_error_names_the_other_exchange_if_the_study_rules_out_a_sum(text, members):
-    content = tomllib.loads(f'name = "s"
-{text}')
+    content = tomllib.loads(f'name = "s"\n{text}')
     study = msgspec.convert(content, Study)
     assert 'privacy.exchange = "sealed"' in find_study_error(study, members)
     assert not find_study_error(replace(study, privacy=replace(study.privacy, exchange="sealed")), members)
