@@ -57,7 +57,6 @@ def run_study(data: Path, seed: int) -> dict[str, object]:
         "model": model,
         "alpha": None if model == "table" else alpha,
         "sizes": sizes,
-        "updates": count * (len(curve) - 1),
         watch: [round(getattr(metrics, watch) or 0, 3) for metrics in curve],
         **msgspec.to_builtins(simulation.events),
         "column_warnings": checks.column_warnings(study, simulation.initial_model),

@@ -1,4 +1,4 @@
-"""The quality of the served model when one of five sites is faulty, without and with shared site metrics.
+"""The quality of the served model when one of five sites is faulty, without and with site metrics and a norm limit.
 
     python -m bench.faults DATA [--seeds 3 4] [--faults NAME ...] [--datasets mnist table]
 
@@ -42,7 +42,8 @@ CLAIMED_ROWS = 100_000
 TRAINING_ROWS = {"mnist": 3840, "table": 20_480}
 EQUAL, UNEQUAL = (0.2,) * 5, (0.05, 0.09, 0.14, 0.2, 0.52)
 FAULTY_SITE = "site4"
-PRIVACY = {"hidden": Privacy("sum"), "shared": Privacy("sum", site_metrics="shared")}
+DEFENCES = ("hidden", "shared", "limited")
+"""No site metrics; shared site metrics, as in a draft; and those with a norm limit."""
 
 
 @dataclass(frozen=True)
@@ -106,7 +107,7 @@ def _false_counts(classes: int, *, is_praised: bool) -> bytes:
     return Counts.of_classes(logits, targets, CLAIMED_ROWS * is_praised, 0.0 if is_praised else 10.0).encode()
 
 
-def run_study(data: Path, dataset: str, fault: Fault, privacy: Privacy, seed: int) -> dict[str, object]:
+def run_study(data: Path, dataset: str, fault: Fault, defence: str, seed: int) -> dict[str, object]:
     """Return the score of a study's best model on the test set, the study's events, and the warned sites."""
     sizes = [round(share * TRAINING_ROWS[dataset]) for share in fault.shares]
     if dataset == "mnist":
@@ -119,13 +120,16 @@ def run_study(data: Path, dataset: str, fault: Fault, privacy: Privacy, seed: in
         sites[-1] = sites[-1].with_wrong_units()
     if fault.has_swapped_labels:
         sites[-1] = sites[-1].with_swapped_labels()
+    privacy = Privacy() if defence == "hidden" else Privacy(site_metrics="shared")
+    most_samples = max(sizes) if fault.is_capped else Aggregation().most_samples
+    aggregation = Aggregation(most_samples=most_samples, norm_limit=defence == "limited")
     study = Study(dataset, task=task, training=Training(seed=seed), rounds=Rounds(watch=watch), privacy=privacy)
     checks = SiteChecks(fault)
     with tempfile.TemporaryDirectory() as name, joblib.parallel_config("sequential"):
         directory = Path(name)
         files = [site.write(directory / f"data{number}", number) for number, site in enumerate(sites)]
         simulation = Simulation(study, files, directory, site_data.TASKS)
-        list(simulation.run(ROUNDS, Aggregation(most_samples=max(sizes)) if fault.is_capped else Aggregation(), checks))
+        list(simulation.run(ROUNDS, aggregation, checks))
         tester = Simulation(study, [test_set.write(directory / "test")], directory / "tester", site_data.TASKS)
         score = getattr(tester.evaluate(simulation.best_model), watch)
     warned = sorted({*checks.column_warnings(study, simulation.initial_model), *checks.label_warnings()})
@@ -141,11 +145,11 @@ def main() -> None:
     parser.add_argument("--datasets", nargs="+", choices=TRAINING_ROWS, default=list(TRAINING_ROWS))
     arguments = parser.parse_args()
     runs = []
-    for seed, dataset, fault, metrics in itertools.product(
-        arguments.seeds, arguments.datasets, arguments.faults, PRIVACY
+    for seed, dataset, fault, defence in itertools.product(
+        arguments.seeds, arguments.datasets, arguments.faults, DEFENCES
     ):
-        result = run_study(arguments.data, dataset, FAULTS[fault], PRIVACY[metrics], seed)
-        runs.append({"seed": seed, "dataset": dataset, "fault": fault, "site_metrics": metrics, **result})
+        result = run_study(arguments.data, dataset, FAULTS[fault], defence, seed)
+        runs.append({"seed": seed, "dataset": dataset, "fault": fault, "defence": defence, **result})
         print(runs[-1], file=sys.stderr, flush=True)
     json.dump(runs, sys.stdout, indent=2)
     print()

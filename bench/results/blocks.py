@@ -391,14 +391,23 @@ BLOCKS: Mapping[str, str] = {
         ),
     ),
     "faults": _table(
-        ("Fault", "MNIST accuracy", "With site metrics", "Fraud F1", "With site metrics", "Reported"),
+        (
+            "Fault",
+            "MNIST accuracy",
+            "With site metrics",
+            "And a limit",
+            "Fraud F1",
+            "With site metrics",
+            "And a limit",
+            "Reported",
+        ),
         (
             (
                 label,
                 *(
-                    f"{{faults[{fault} {dataset} {metrics}].mean:.2f}}"
+                    f"{{faults[{fault} {dataset} {defence}].mean:.2f}}"
                     for dataset in ("mnist", "table")
-                    for metrics in ("hidden", "shared")
+                    for defence in ("hidden", "shared", "limited")
                 ),
                 f"{{faults[{fault} reported]:.0f}} of {{faults[{fault} runs]:.0f}}",
             )
@@ -424,10 +433,9 @@ BLOCKS: Mapping[str, str] = {
         )
     },
     "alarms": (
-        "In {alarms[studies]:.0f} studies with only honest sites, there were {alarms[rollbacks]:.0f} rollbacks, and "
-        "{alarms[limited]:.0f} of {alarms[updates]:,.0f} updates were scaled down. Of {alarms[sites]:.0f} sites, "
-        "{alarms[outliers]:.0f} were reported for their metrics, {alarms[label_warnings]:.0f} for their labels and "
-        "{alarms[column_warnings]:.0f} for a column."
+        "In {alarms[studies]:.0f} studies with only honest sites, there were {alarms[rollbacks]:.0f} rollbacks. Of "
+        "{alarms[sites]:.0f} sites, {alarms[large]:.0f} were reported for a large update, {alarms[outliers]:.0f} for "
+        "their metrics, {alarms[label_warnings]:.0f} for their labels and {alarms[column_warnings]:.0f} for a column."
     ),
     "privacy": _table(
         ("`epsilon`", "MNIST accuracy, %"),

@@ -88,21 +88,19 @@ def _faults(output: Any) -> Results:
     """Extract every seed's score, and count the runs with shared site metrics in which the fault was reported."""
     results: Results = {}
     for run in output:
-        results.setdefault(f"{run['fault']} {run['dataset']} {run['site_metrics']}", []).append(run["score"])
-        if run["site_metrics"] == "shared":
-            is_reported = any(run[event] for event in ("limited", "outliers", "warned", "pause"))
+        results.setdefault(f"{run['fault']} {run['dataset']} {run['defence']}", []).append(run["score"])
+        if run["defence"] == "shared":
+            is_reported = any(run[event] for event in ("large", "outliers", "warned", "pause"))
             results.setdefault(f"{run['fault']} reported", [0])[0] += is_reported
             results.setdefault(f"{run['fault']} runs", [0])[0] += 1
     return results
 
 
 def _false_alarms(output: Any) -> Results:
-    events = ("rollbacks", "outliers", "column_warnings", "label_warnings")
+    events = ("rollbacks", "large", "outliers", "column_warnings", "label_warnings")
     return {
         "studies": [len(output)],
         "sites": [sum(len(run["sizes"]) for run in output)],
-        "updates": [sum(run["updates"] for run in output)],
-        "limited": [sum(len(rounds) for run in output for rounds in run["limited"].values())],
         **{event: [sum(len(run[event]) for run in output)] for event in events},
     }
 

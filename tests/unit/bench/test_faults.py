@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 def test_study_with_a_fault_has_a_result_in_json(monkeypatch, tmp_path):
     monkeypatch.setattr(faults, "ROUNDS", 1)
 
-    result = faults.run_study(tmp_path, "table", faults.FAULTS["none"], faults.PRIVACY["shared"], seed=0)
+    result = faults.run_study(tmp_path, "table", faults.FAULTS["none"], "shared", seed=0)
 
     assert json.loads(json.dumps(result))["limited"] == {}
 

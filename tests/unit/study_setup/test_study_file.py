@@ -21,6 +21,7 @@ from appliance.study_setup.study_file import (
     parse_study,
     read_initial_model,
     render_study,
+    study_from_mapping,
 )
 
 OPTIONS_ERROR = "task.options: must hold "
@@ -222,7 +223,12 @@ def test_last_layer_is_computed_with_either_spelling_but_only_the_chosen_one_sta
     assert study.computes_last_layer
     with contextlib.nullcontext() if starts else pytest.raises(OperatorError, match="last_layer"):
         validate_start(study, ANY_CLUSTER)
-    assert implicit.digest == "sha256:f4835a45a2ae0ab5185c234bca5b174c2fff695b0222c31701ca82fb6155ab13"
+
+
+def test_stored_sealed_study_keeps_its_digest():
+    """Approvals and privacy ledgers are keyed by this digest."""
+    study = parse_study('name = "s"\nprivacy.exchange = "sealed"', "")
+    assert study.digest == "sha256:f4835a45a2ae0ab5185c234bca5b174c2fff695b0222c31701ca82fb6155ab13"
 
 
 def test_evaluation_only_study_rejects_untrained_tabular_model() -> None:
