@@ -82,7 +82,7 @@ from appliance.protocol.secagg_messages import (
     SharesStored,
     UnmaskShares,
 )
-from appliance.protocol.settings import TaskSettings
+from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
@@ -104,7 +104,7 @@ REPORTS = {
 }
 
 START = StartStudy(
-    Study("loans", task=TaskSettings("tabular", "loans", options={"label": "repaid"})),
+    Study("loans", task=TaskSettings("tabular", "loans", options={"label": "repaid"}), privacy=Privacy("sealed")),
     InitialModel(DIGEST, "tabular 1", 2, 14, metrics=("error in euros",)),
 )
 RECORD = MemberRecord("10.0.0.5 7000 7001", Anchor("CN=node5", b"root", (b"intermediate",)), b"consensus key")
