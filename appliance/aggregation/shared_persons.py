@@ -28,7 +28,8 @@ class SharedPersons(Struct, frozen=True, forbid_unknown_fields=True):
     shared_bound: SampleCount = 0
 
     def add_to(self, report: DataReport) -> DataReport:
-        state = replace(report.state, rows_per_person=self.shared_bound)
+        has_enough_persons = self.shared_bound > 0 and not self.has_small_class
+        state = replace(report.state, rows_per_person=self.shared_bound, has_enough_persons=has_enough_persons)
         return replace(report, state=state, rows_per_person=self.max_rows, has_small_class=self.has_small_class)
 
 

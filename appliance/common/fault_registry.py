@@ -33,8 +33,8 @@ class Fault:
         self.text = problem.line.format(**facts)
 
     @classmethod
-    def from_error(cls, area: str, error: Exception) -> Self:
-        """Return the fault for an error.
+    def from_error(cls, area: str, error: Exception, study: str | None = None) -> Self:
+        """Return the fault for an error, which concerns only ``study`` if that is given.
 
         A storage error gets the area ``state``, which is cleared when a model is next stored. In ``training`` and
         ``checkpoint``, a storage error keeps its area, because it concerns other files than the models.
@@ -54,7 +54,7 @@ class Fault:
             reason = str(error)
         else:
             reason = f"{type(error).__name__}: {error}"
-        return cls(problem, area=area, reason=reason)
+        return cls(problem, area=area, reason=reason, study=study)
 
 
 class FaultRegistry:

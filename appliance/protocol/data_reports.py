@@ -42,6 +42,8 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         differs_from_initial: whether rows were added, edited or removed since the site trained the initial model.
         rows_per_person: a power of two that no person's rows in the shared metrics exceed. It is 0 unless the minimum
             counts of a binary classifier's result need it.
+        has_enough_persons: with ``rows_per_person``, whether each class has ten persons, or as many persons as rows.
+            The minimum count of a class then holds for its rows. Sites before protocol 8 never said so.
         packages: the site's version of each package of ``task.requirements``, unless the study states exactly that
             version. It is empty for a package that is not installed.
     """
@@ -56,6 +58,12 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     differs_from_initial: bool = False
     rows_per_person: SampleCount = 0
     packages: PackageVersions = {}
+    has_enough_persons: bool = False
+
+    @property
+    def rows_per_person_of_small_class(self) -> int:
+        """``rows_per_person`` if the rows of a class may hide that it has too few persons; otherwise 0."""
+        return 0 if self.has_enough_persons else self.rows_per_person
 
     @property
     def has_only_packages(self) -> bool:
@@ -71,7 +79,13 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         packages = {name: versions[name] for name in sorted(known[:MAX_REPORTED_PACKAGES])}
         if study.privacy.epsilon is not None:  # a single row can change the rest, which would bypass the noise
             return DataState(packages=packages)
-        return replace(self, packages=packages)
+
+        state = replace(self, packages=packages)
+        if recorded.rows_per_person_of_small_class and recorded.changes == self.changes:
+            # The state holds for every model since the last change, even if a script evaluates other rows each time.
+            rows_per_person = max(recorded.rows_per_person, self.rows_per_person)
+            return replace(state, rows_per_person=rows_per_person, has_enough_persons=False)
+        return state
 
     def find_error(self, study: Study) -> str:
         """Return why a site must not report this state in a study; otherwise an empty string."""

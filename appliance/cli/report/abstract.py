@@ -5,12 +5,13 @@ from collections.abc import Iterator, Sequence
 from appliance.cli.shared.summary_output import format_training_rows
 from appliance.sdk.views.methods import Fact, Methods
 from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.summary import ResultSummary
 
 _MAX_NAMES = 30
 """A longer list of predictors or classes could push the performance off the page."""
 
 
-def abstract_facts(details: StudyDetails, methods: Methods) -> Iterator[Fact]:
+def abstract_facts(details: StudyDetails, methods: Methods, summary: ResultSummary) -> Iterator[Fact]:
     """Yield the outcome, the model, the predictors, the cohort and the split, as far as the study declares them."""
     cohort = dict(methods.cohort)
     if outcome := cohort.get("Event") or cohort.get("Outcome"):
@@ -25,7 +26,7 @@ def abstract_facts(details: StudyDetails, methods: Methods) -> Iterator[Fact]:
 
     selection = [cohort[label] for label in ("Rows", "Persons") if label in cohort]
     yield "Cohort", "; ".join([f"dataset {details.study.task.data}", *selection])
-    if rows := _count_training_rows(details):
+    if rows := _count_training_rows(details, summary):
         yield "Training rows", format_training_rows(rows, details.view)
 
     split = dict(methods.split)
@@ -43,13 +44,13 @@ def _list_names(names: Sequence[str]) -> str:
     return text
 
 
-def _count_training_rows(details: StudyDetails) -> int:
-    """Return the rows that the training sites have reported with the best model; 0 if any site's are unknown."""
+def _count_training_rows(details: StudyDetails, summary: ResultSummary) -> int:
+    """Return the rows that have trained the best model; 0 if any site's are unknown."""
     view = details.view
     if details.study.is_evaluation_only or view.best is None or view.site_results_version != view.best.version:
         return 0
 
-    trained = {site for site, participation in view.participation.items() if participation.present}
+    trained = {part.site for part in summary.sites if part.trained}
     if not trained.issubset(view.site_results):
         return 0
     return sum(result.samples for result in view.site_results.values())

@@ -66,6 +66,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     settings = {
         "description": study.description,
         "initial": study.initial is not None,
+        "task": _select(study.task, ("name",)),
         "privacy": _select(study.privacy, ("epsilon", "site_metrics", "mechanism")),
     }
     return {
@@ -74,7 +75,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
         "study": _model_view(result),
         "details": {"study": settings, "classes": details.classes},
         "summary": result.summary,
-        "abstract": list(abstract_facts(details, methods)),
+        "abstract": list(abstract_facts(details, methods, result.summary)),
         "methods": methods,
         "curves": _curves(result),
         "curves_note": _OTHER_VERSIONS_NOTE if result.other_versions else None,

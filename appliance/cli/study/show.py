@@ -56,6 +56,8 @@ def show(file: Path, name: str) -> None:
 
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
+    if review.decision:
+        console().print(Text(review.decision))
     console().print(_render_rows(review.summary, _SUMMARY_HEADING_WIDTH))
     _print_next_steps(review, view)
     for section in review.sections:

@@ -1,5 +1,7 @@
 """The replicated record of what a study's sites have reported about their data. Its size is bounded."""
 
+from collections.abc import Iterable
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -52,6 +54,17 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     def state_of(self, site: NodeName) -> DataState:
         return self.sites.get(site, SiteData()).state
+
+    def rows_per_person_of_small_class(self, sites: Iterable[NodeName], version: Version) -> int:
+        """Return the largest ``DataState.rows_per_person_of_small_class`` that these sites may have had for a model."""
+        bounds = []
+        for site in sites:
+            state = self.state_of(site)
+            if state.changes and version < self.changed_at:  # the model may have been evaluated on the earlier data
+                bounds.append(self.rows_per_person)
+            else:
+                bounds.append(state.rows_per_person_of_small_class)
+        return max(bounds, default=0)
 
     def count_reports(self, site: NodeName, round_: Round) -> int:
         record = self.sites.get(site, SiteData())

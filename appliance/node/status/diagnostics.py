@@ -36,6 +36,8 @@ from appliance.node.status.formatting import (
     describe_activity,
     describe_round_progress,
     describe_trend,
+    explain_idle,
+    explain_proposals,
     format_steps,
 )
 from appliance.node.status.host_diagnostics import cluster_name_mismatches, host_problems
@@ -43,6 +45,7 @@ from appliance.node.status.problem_views import for_host, report
 from appliance.node.status.study_diagnostics import approval_problems, study_problems
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import StudyView
 
 EXPIRY_KINDS = frozenset({"certificate", "authority", fault_table.SHARED_CRL_EXPIRES.kind})
 """Problem kinds that concern an upcoming expiry, and therefore have no duration."""
@@ -92,6 +95,21 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     )
 
 
+def with_proposals(status: Status, proposals: Sequence[StudyView]) -> Status:
+    """Return a diagnosed status with this node's proposals. An idle node then says that it waits for them."""
+    listed = replace(status, studies=[*status.studies, *proposals])
+    has_nothing_to_run = all(study.state == "finished" for study in status.studies)
+    idle_texts = explain_idle(status)
+    proposal_texts = explain_proposals(proposals, has_studies=bool(status.studies))
+    if not has_nothing_to_run or idle_texts is None or proposal_texts is None or "upgrade" in status.fault_areas:
+        return listed
+
+    idle_headline, _ = idle_texts
+    headline, explanation = proposal_texts
+    verdict = headline if status.verdict == idle_headline else status.verdict  # a problem takes precedence
+    return replace(listed, verdict=verdict, underway=explanation)
+
+
 class FirstSeenTracker:
     """Tracks when each problem was first seen. Problems are identified by their ``key``."""
 
@@ -134,7 +152,8 @@ def _mark_code_failures(problems: list[ProblemView], local_node: NodeName) -> li
     """Mark the duplicates of a failure of a study's code. It explains an absence, and this site's fault says more."""
     absences = {problem.node: problem for problem in problems if problem.kind == table.ABSENCES["task"].kind}
     failed_sites = {problem.node for problem in problems if problem.kind == CODE_FAILED.kind}
-    has_fault = any(problem.kind == fault_table.ERRORS["training"].kind for problem in problems)
+    fault_kind = fault_table.ERRORS["training"].kind
+    studies_with_fault = {problem.study for problem in problems if problem.kind == fault_kind}
 
     marked = []
     for problem in problems:
@@ -147,6 +166,7 @@ def _mark_code_failures(problems: list[ProblemView], local_node: NodeName) -> li
             marked.append(replace(problem, stops=absence is not None and absence.stops))
         else:
             # Its command would be the one that shows this problem.
+            has_fault = not studies_with_fault.isdisjoint({problem.study, None})
             marked.append(replace(problem, command="", is_duplicate=has_fault))
     return marked
 

@@ -10,6 +10,7 @@ from appliance.common.absence_reasons import (
     format_training_progress,
 )
 from appliance.common.ids import StudyName
+from appliance.common.shell import format_command
 from appliance.common.sizes import format_rate, format_size
 from appliance.protocol.metric_noise import Margins, format_interval
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
@@ -205,6 +206,19 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     if paused:
         return _explain_paused(paused)
     return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
+
+
+def explain_proposals(proposals: Sequence[StudyView], *, has_studies: bool) -> tuple[str, str] | None:
+    """Return the texts of ``explain_idle`` for a node with nothing to run; None if its proposals don't change them."""
+    if pending := [proposal.name for proposal in proposals if proposal.proposal == "pending"]:
+        command = format_command(["p2pfl-node", "study", "show", pending[0]])
+        explanation = f"This site has not decided on {format_names(pending)}. Run {command} to review it."
+        return "A proposal awaits approval.", explanation
+    if not proposals or has_studies:
+        return None
+
+    newest = proposals[-1]
+    return "No study has started yet.", f"{newest.name} {newest.text}."
 
 
 def _explain_unapproved(status: Status, queue: Sequence[StudyView]) -> tuple[str, str]:

@@ -15,7 +15,7 @@ from appliance.node.status.privacy_views import (
     pooled_metrics,
 )
 from appliance.node.status.site_participation import absences
-from appliance.node.status.site_results import site_results
+from appliance.node.status.site_results import round_results
 from appliance.protocol.metric_noise import Margins
 from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import GlobalModel, Metrics
@@ -142,7 +142,7 @@ def lineage_view(
             epsilon_note=epsilon_note(state, origin) if guarantee else "",
             answer=site_metrics,
             answer_margins=site_margins,
-            sites=site_results(state, model.version),
+            sites=round_results(state, model.version),
             training_s=model.times.training_s if model.times else None,
             transfer_s=model.times.transfer_s if model.times else None,
             waiting_s=model.waiting_s,

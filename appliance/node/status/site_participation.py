@@ -90,10 +90,10 @@ def _left_out_reason(state: StudyState, site: NodeName, recent: list[GlobalModel
 
 
 def _recent_rounds(state: StudyState) -> list[GlobalModel]:
-    return [model for model, _ in islice(_training_rounds(state), RECENT_ROUNDS)]
+    return [model for model, _ in islice(training_rounds(state), RECENT_ROUNDS)]
 
 
-def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
+def training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
     """Yield the entry and number of each training round, newest first, back to the last gap in the lineage."""
     rounds = zip(reversed(state.lineage.models), state.study_rounds(), strict=True)
     expected_version = state.lineage.next_version
@@ -105,21 +105,25 @@ def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
             yield model, number
 
 
+def participation_key(state: StudyState, model: GlobalModel) -> object:
+    """Return a value that is equal for rounds with the same ``round_outcomes``, given the same voters."""
+    joined = sum(1 for since in state.progress.joined.values() if since <= model.round)
+    cohort = state.cohorts.get(model.base or "")
+    absent = tuple(model.absent.items())
+    return model.members, model.updates, joined, cohort, absent
+
+
 def _participation_views(
     state: StudyState, members: frozenset[NodeName], past: PastMembers, versions: Collection[Version] | None = None
 ) -> dict[NodeName, ParticipationView]:
     # Group the rounds that must have the same outcomes. A long study has few groups, and each is evaluated once.
     groups: dict[object, list[GlobalModel]] = {}
     first_round = 1
-    for model, number in _training_rounds(state):
+    for model, number in training_rounds(state):
         if versions is not None and model.version not in versions:
             continue
 
-        joined = sum(1 for since in state.progress.joined.values() if since <= model.round)
-        cohort = state.cohorts.get(model.base or "")
-        absent = tuple(model.absent.items())
-        memberships = past.positions_in_term(model.term)
-        key = model.members, model.updates, joined, cohort, absent, memberships
+        key = participation_key(state, model), past.positions_in_term(model.term)
         groups.setdefault(key, []).append(model)
         first_round = number  # the oldest round comes last
 

@@ -1,16 +1,47 @@
 """Builds the views of the results that sites share (``privacy.site_metrics``)."""
 
+from msgspec.structs import replace
+
 from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.ids import NodeName, Version
 from appliance.federation.studies.state import StudyState
+from appliance.node.status.model_weights import site_contributions
 from appliance.protocol.metric_noise import Margins
 from appliance.sdk.views.models import SiteResultView
 
+_NOT_EVALUATED = SiteResultView(samples=0, share=0.0, metrics=None, norm=0.0, limited=False)
+
 
 def site_results(state: StudyState, version: Version | None) -> dict[NodeName, SiteResultView]:
-    """Return the sites' reports from the round that evaluated a version; empty if there are none."""
+    """Return each site's metrics of a version, with the rows and the weight with which the site has trained it.
+
+    The result is empty if no site has reported on the version.
+    """
     if version is None:
         return {}
+    evaluated = _evaluating_round(state, version)
+    if not evaluated or state.study.is_evaluation_only:
+        return evaluated
+
+    views = {site: replace(view, samples=0, share=0.0) for site, view in evaluated.items()}
+    for site, contribution in site_contributions(state, version).items():
+        view = views.get(site, _NOT_EVALUATED)
+        views[site] = replace(view, samples=contribution.samples, share=contribution.share)
+    return dict(sorted(views.items()))
+
+
+def round_results(state: StudyState, version: Version) -> dict[NodeName, SiteResultView]:
+    """Return each site's metrics of a version, with its rows and its weight in the round that started from it.
+
+    The final evaluation trains nothing, so the last version has those of ``site_results`` instead.
+    """
+    successor = state.lineage.get_successor(version)
+    if successor is not None and successor.is_tally:
+        return site_results(state, version)
+    return _evaluating_round(state, version)
+
+
+def _evaluating_round(state: StudyState, version: Version) -> dict[NodeName, SiteResultView]:
     reports = state.progress.sites.reports.get(version)
     if not reports:
         return {}

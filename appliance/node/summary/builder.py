@@ -62,7 +62,8 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
 
     suppression = Suppression()
     if outcome == "binary":
-        suppression = plan_suppression(reports, best.metrics, roles, state.progress.data.rows_per_person)
+        rows_per_person = state.progress.data.rows_per_person_of_small_class(roles, best.version)
+        suppression = plan_suppression(reports, best.metrics, roles, rows_per_person)
     for site in suppression.complements:
         reports[site] = without_class_metrics(reports[site])
 
@@ -114,7 +115,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
 
 
 def _withhold(result: Performance) -> Performance:
-    return replace(result, events=None, estimates={}, calibration=[], is_withheld=True)
+    return replace(result, events=None, estimates={}, calibration=[], has_wide_bins=False, is_withheld=True)
 
 
 def _site_metrics(state: StudyState, best: EvaluatedModel) -> dict[NodeName, Metrics]:
@@ -179,6 +180,8 @@ def _group_performance(state: StudyState, name: str, role: Role, group: SiteGrou
         return performance  # one site's AUROC and calibration don't describe the group
 
     estimates = {**performance.estimates, "auroc": auroc}
+    if group.has_wide_bins():  # the sites' bins overlap, so even their values would say nothing about the group
+        return replace(performance, estimates=estimates, has_wide_bins=True)
     return replace(performance, estimates=estimates, calibration=group.calibration())
 
 

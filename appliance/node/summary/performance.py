@@ -35,6 +35,10 @@ Outcome = Literal["binary", "classes", "regression", "other"]
 
 DELONG = "DeLong"
 HANLEY_MCNEIL = "Hanley-McNeil"
+_MIN_PLOTTED_BINS = 4
+_MAX_VARIANCE_WITHIN_BINS = 0.2
+"""As a fraction of the predictions' variance. Quartiles of normal predictions have 0.14, and two halves have 0.36."""
+_NEGLIGIBLE_VARIANCE = 1e-6
 _MIN_EXPECTED_EVENTS = 1e-6
 """A model that expects fewer events has no useful ratio of observed to expected events."""
 
@@ -74,10 +78,12 @@ def build_performance(
 
     confusion = find_confusion(metrics) if outcome == "binary" else None
     calibration = []
+    has_wide_bins = False
     if confusion is not None:
         estimates.update(_binary_estimates(metrics, confusion))
         if metrics.scores is not UNSET:
             calibration = calibration_points(metrics.scores, rows_per_person)
+            has_wide_bins = are_bins_wide(calibration, metrics.scores)
 
     rows_text = f"{metrics.samples:,}"
     if margins:
@@ -91,6 +97,7 @@ def build_performance(
         rows_text=rows_text,
         estimates=estimates,
         calibration=calibration,
+        has_wide_bins=has_wide_bins,
     )
 
 
@@ -168,6 +175,21 @@ def calibration_points(scores: ScoreStatistics, rows_per_person: int = 0) -> lis
     scores = merge_small_bins(scores, rows_per_person)
     bins = zip(scores.bin_samples, scores.bin_events, scores.bin_predicted, strict=True)
     return [calibration_point(rows, events, predicted) for rows, events, predicted in bins]
+
+
+def are_bins_wide(points: Sequence[CalibrationPoint], scores: ScoreStatistics) -> bool:
+    """Return whether a few bins mix very different predictions, whose errors cancel out within each bin.
+
+    A few bins do suffice for a model that has only a few different predictions.
+    """
+    if not points or len(points) >= _MIN_PLOTTED_BINS:
+        return False
+
+    rows = sum(point.rows for point in points)
+    variance = scores.expected_squares / rows - (scores.expected / rows) ** 2
+    squares_of_means = sum(point.rows * point.predicted**2 for point in points)
+    variance_within_bins = (scores.expected_squares - squares_of_means) / rows
+    return variance_within_bins > max(_MAX_VARIANCE_WITHIN_BINS * variance, _NEGLIGIBLE_VARIANCE)
 
 
 def calibration_point(rows: int, events: int, predicted: float) -> CalibrationPoint:

@@ -23,6 +23,7 @@ from appliance.node.summary.performance import (
     DELONG,
     HANLEY_MCNEIL,
     Outcome,
+    are_bins_wide,
     auroc_error,
     calibration_point,
     calibration_points,
@@ -33,6 +34,9 @@ from appliance.sdk.views.summary import CalibrationPoint, Estimate
 
 _MEAN_TOLERANCE = 1e-5
 """Sites round their sums to millionths."""
+
+_MAX_FRACTION_IN_WIDE_BINS = 0.1
+"""One small site must not remove the calibration plot of many large sites."""
 
 _ReadSums = Callable[[Metrics], Sequence[float] | None]
 """Returns values that can be added across sites; None if the metrics lack them."""
@@ -156,6 +160,18 @@ class SiteGroup:
         interval = auroc_interval(auroc, math.sqrt(weighted_variance) / events, method)
         estimate = build_estimate("auroc", auroc, interval)
         return replace(estimate, is_site_adjusted=True, omitted_sites=omitted)
+
+    def has_wide_bins(self) -> bool:
+        """Return whether too many of the rows in ``calibration`` are at sites whose own bins allow no plot."""
+        rows = 0
+        rows_in_wide_bins = 0
+        for metrics in self._members:
+            if metrics.scores is UNSET:
+                continue
+            rows += metrics.samples
+            if are_bins_wide(calibration_points(metrics.scores), metrics.scores):
+                rows_in_wide_bins += metrics.samples
+        return rows_in_wide_bins > _MAX_FRACTION_IN_WIDE_BINS * rows
 
     def calibration(self) -> list[CalibrationPoint]:
         """Return the sites' calibration bins, merged with their neighbours into at most ten."""

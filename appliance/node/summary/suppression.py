@@ -44,7 +44,7 @@ def plan_suppression(
 
     Args:
         roles: the sites that may have evaluated, also if they share no reports.
-        rows_per_person: that of ``DataHistory``.
+        rows_per_person: ``DataHistory.rows_per_person_of_small_class`` of these sites.
     """
     min_rows = min_shared_rows(rows_per_person)
     small = frozenset(site for site, metrics in reports.items() if metrics.sensitivity is UNSET)

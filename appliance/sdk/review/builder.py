@@ -18,7 +18,7 @@ from appliance.sdk.review.risks import (
     validation_minimum_risks,
 )
 from appliance.sdk.review.shared_data import shared_data
-from appliance.sdk.review.sites import NOT_APPROVED, site_topics
+from appliance.sdk.review.sites import NOT_APPROVED, describe_decision, find_decision, site_topics
 from appliance.sdk.review.summary import shorten, summarize
 from appliance.sdk.views.review import ReviewCommand, ReviewSection, SectionKey, StudyReview, Topic
 from appliance.sdk.views.studies import StudyDetails
@@ -49,13 +49,14 @@ def build_review(
         _section("overview", "Study", _overview(details, summary, local)),
         _section("shared", "What leaves this site", _shared(details, site)),
         _section("risks", "Risks", _risks(details, studies, site, local, repetition)),
-        _section("work", "What the study does", _work(details.study, local)),
+        _section("work", "What the study does", _work(details.study, site, local)),
         _section("readiness", "Whether this site can run it", local.readiness),
         _section("sites", "Decisions and participation", site_topics(details, studies)),
     ]
     return StudyReview(
         site=site,
         state=escape_invisible(details.view.text),
+        decision=escape_invisible(describe_decision(details, site)),
         digest=details.study.digest,
         settings=render_study(details.study),
         summary=_escape(map(shorten, summary)),
@@ -125,10 +126,10 @@ def _risks(
         yield from analysis_risks(details, studies)
 
 
-def _work(study: Study, local: LocalFindings) -> Iterator[Topic]:
+def _work(study: Study, site: NodeName, local: LocalFindings) -> Iterator[Topic]:
     yield Topic("code", list(local.code_files))
     if study.kind.has_model:
-        yield from table_topics(study)
+        yield from table_topics(study, site)
         yield Topic("rounds", [_describe_rounds(study)])
 
     if study.validation_sites:
@@ -192,16 +193,20 @@ def _commands(details: StudyDetails, site: NodeName) -> Iterator[ReviewCommand]:
     name = details.view.name
     if details.study.task.bundle:
         yield ReviewCommand(purpose="to read its code", command=f"p2pfl-node study code {name}")
+
+    refuse = f"p2pfl-node study refuse {name}"
+    withdrawal = ReviewCommand(purpose="to withdraw this site's approval", command=refuse)
     if not _is_open(details, site):
+        if find_decision(details, site) == "approved":  # an approval outlasts its study
+            yield withdrawal
         return
 
     absence = details.view.sites[site].absence
     if absence != "refused":
         yield from _prepare_commands(details)  # first, because a proposal's approval already runs its code
 
-    refuse = f"p2pfl-node study refuse {name}"
     if absence not in NOT_APPROVED:
-        yield ReviewCommand(purpose="to withdraw this site's approval", command=refuse)
+        yield withdrawal
         return
 
     digest = short_digest(details.study.digest)

@@ -5,10 +5,11 @@ from collections.abc import Iterable, Iterator
 from appliance.analysis.statistics import option_parsing
 from appliance.analysis.statistics.disclosure import describe_where
 from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
 from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
-from appliance.sdk.methods.data import table_split_facts
+from appliance.sdk.methods.data import evaluation_facts, site_split_facts, table_split_facts
 from appliance.sdk.views.review import Topic
 from appliance.task_types import tabular_options
 from appliance.task_types.cohort_options import CohortOptions
@@ -34,7 +35,7 @@ def find_cohort(task: TaskSettings) -> CohortOptions | None:
     return None
 
 
-def table_topics(study: Study) -> Iterator[Topic]:
+def table_topics(study: Study, site: NodeName) -> Iterator[Topic]:
     """Yield the details that the summary omits for a built-in model of a table; nothing for another study."""
     if not task_type(study.task).has_feature_columns:
         return
@@ -54,7 +55,13 @@ def table_topics(study: Study) -> Iterator[Topic]:
     elif cohort.where:
         rows.append(f"A site takes part only with at least {MIN_ROWS} selected rows, and as many in each class.")
     yield Topic("cohort", rows)
-    yield Topic("split", [f"{name}: {text}" for name, text in table_split_facts(options)])
+
+    facts = list(evaluation_facts(study))
+    if site not in study.validation_sites:
+        facts.extend(table_split_facts(options))
+    facts.extend(site_split_facts(study))
+    yield Topic("split", [f"{name}: {text}" for name, text in facts])
+
     if cohort.derived:  # the summary lists their sources instead
         yield Topic("predictors", [", ".join([*options.numbers, *options.categories])])
     if study.kind.sums_histograms:

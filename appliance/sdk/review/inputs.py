@@ -10,6 +10,7 @@ from appliance.analysis.statistics.disclosure import describe_where
 from appliance.analysis.statistics.methods import Method, Regression, columns_by_key, outcome_column
 from appliance.analysis.statistics.options import Options
 from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
 from appliance.protocol.expectations import Expectation, describe_expectations
 from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_options
@@ -43,7 +44,7 @@ class Inputs:
     error: str = ""
 
 
-def find_inputs(details: StudyDetails, local: LocalFindings) -> Inputs:
+def find_inputs(details: StudyDetails, site: NodeName, local: LocalFindings) -> Inputs:
     study = details.study
     if not study.task.is_built_in:
         return Inputs(goal="what its code decides", rows="any that its code reads", columns="any that its code reads")
@@ -53,9 +54,9 @@ def find_inputs(details: StudyDetails, local: LocalFindings) -> Inputs:
         if kind.declares_totals:
             return _analysis_inputs(analysis_options(details), local.identifier)
         if kind.has_feature_columns:
-            return _table_inputs(study, local)
+            return _table_inputs(study, site, local)
         if kind.source == "images":
-            return _image_inputs(study, local)
+            return _image_inputs(study, site, local)
     except OperatorError as error:  # another site's software may have committed invalid options
         return Inputs(goal="unknown", rows="unknown", columns="unknown", error=str(error))
 
@@ -63,7 +64,7 @@ def find_inputs(details: StudyDetails, local: LocalFindings) -> Inputs:
     return Inputs(goal=goal, rows="all images", columns="each image and its class")
 
 
-def _table_inputs(study: Study, local: LocalFindings) -> Inputs:
+def _table_inputs(study: Study, site: NodeName, local: LocalFindings) -> Inputs:
     options = tabular_options.parse_options(study.task.options)
     cohort = options.cohort
     split = options.split or tabular_options.Split()
@@ -83,14 +84,14 @@ def _table_inputs(study: Study, local: LocalFindings) -> Inputs:
         held_out = f"{split.time} from {split.start}"
     return Inputs(
         goal=f"{options.label}, with {model}",
-        rows=f"{describe_where(cohort)}; {_describe_validation(study, held_out, local)}",
+        rows=f"{describe_where(cohort)}; {_describe_validation(study, site, held_out, local)}",
         columns=columns,
         values="; ".join(values),
         uses_identifier=_has_identifier([*used, *selecting], [local.identifier]),
     )
 
 
-def _image_inputs(study: Study, local: LocalFindings) -> Inputs:
+def _image_inputs(study: Study, site: NodeName, local: LocalFindings) -> Inputs:
     options = parse_image_options(study.task)
     goal = f"an image's class ({', '.join(options.classes)}), with {options.architecture}"
     if options.weights:
@@ -100,7 +101,7 @@ def _image_inputs(study: Study, local: LocalFindings) -> Inputs:
     if options.group:
         by_purpose["for the split"] = [options.group]
 
-    validation = _describe_validation(study, f"about {100 * options.held_out:g} %", local)
+    validation = _describe_validation(study, site, f"about {100 * options.held_out:g} %", local)
     return Inputs(goal=goal, rows=f"all images; {validation}", columns=_describe_columns(by_purpose, local.identifier))
 
 
@@ -141,17 +142,30 @@ def _describe_table(analysis: Method) -> str:
     return text
 
 
-def _describe_validation(study: Study, held_out: str, local: LocalFindings) -> str:
+def _describe_validation(study: Study, site: NodeName, held_out: str, local: LocalFindings) -> str:
+    if study.rounds.uses_unseen_rows:
+        return "it evaluates those that did not train the model"
+    if site in study.validation_sites:
+        return _describe_validation_only(local)
+
     if local.validation_location is None:
         held_out += " or any held_out data of this site"
     elif local.validation_location:
         held_out = local.validation_location
 
-    if study.rounds.uses_unseen_rows:
-        return "it evaluates those that did not train the model"
     if study.is_evaluation_only:
         return f"it evaluates the validation set ({held_out})"
     return f"{held_out} for validation"
+
+
+def _describe_validation_only(local: LocalFindings) -> str:
+    if local.validation_location:
+        return f"this site trains on none, and evaluates all of {local.validation_location}"
+
+    text = "this site trains on none, and evaluates all of them"
+    if local.validation_location is None:
+        text += ", or its held_out data if it has any"
+    return text
 
 
 def _sources(cohort: Options, columns: Iterable[str]) -> list[str]:

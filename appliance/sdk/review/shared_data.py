@@ -11,7 +11,6 @@ from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
 
 _STATISTICS = "Evaluation statistics: counts and sums that show how well the model predicts"
-_VALIDATION_STATISTICS = f"{_STATISTICS} this site's validation rows, which are set aside for testing."
 
 
 def sends_update(study: Study, site: NodeName) -> bool:
@@ -54,8 +53,16 @@ def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
         )
     elif study.trains_weights:
         yield "This site's update: the trained weights, which are the numbers that the model learns from its rows."
-    yield _VALIDATION_STATISTICS
+    yield _describe_statistics(study, site)
     yield from _describe_scores(study)
+
+
+def _describe_statistics(study: Study, site: NodeName) -> str:
+    if site not in study.validation_sites:
+        return f"{_STATISTICS} this site's validation rows, which are set aside for testing."
+    if task_type(study.task).source in ("table", "images"):
+        return f"{_STATISTICS} all of this site's rows in the study, or its held_out data if it has any."
+    return f"{_STATISTICS} the rows that the task offers for validation, which may be all of this site's rows."
 
 
 def _describe_scores(study: Study) -> Iterator[str]:
@@ -74,7 +81,7 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
             "validation split or the validation file."
         )
     elif study.is_evaluation_only:
-        yield _VALIDATION_STATISTICS
+        yield _describe_statistics(study, site)
     if study.is_evaluation_only:
         yield from _describe_scores(study)
 

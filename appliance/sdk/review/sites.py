@@ -1,6 +1,7 @@
 """Each site's decision on a study, and its participation."""
 
 from collections.abc import Iterator
+from typing import Literal
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
@@ -18,6 +19,33 @@ _TRAINING_STATE_TEXTS = {
 }
 _EVALUATION_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "evaluating", "finished": "finished evaluating"}
 _ANALYSIS_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "computing", "finished": "finished computing"}
+
+
+def find_decision(details: StudyDetails, site: NodeName) -> Literal["approved", "refused"] | None:
+    """Return a site's decision on a study that has started; None if it has made none."""
+    view = details.view.sites.get(site)
+    if details.view.proposal:
+        return None
+    if site in details.refused_by or (view is not None and view.absence == "refused"):
+        return "refused"
+    return "approved" if site in details.approved_by else None
+
+
+def describe_decision(details: StudyDetails, site: NodeName) -> str:
+    """Return ``StudyReview.decision``. A proposal's state already has the decision."""
+    view = details.view
+    decision = find_decision(details, site)
+    if decision is None:
+        has_missed_it = view.state == "finished" and site in view.sites
+        return "This site has not approved it." if has_missed_it else ""
+
+    text = f"This site has {decision} it"
+    if decision == "approved" and site in view.variant_sites:
+        text += " as a variant"
+    terms = details.terms.get(site)
+    if terms is not None and terms.note:
+        text += f'; its latest note is "{terms.note}"'
+    return f"{text}."
 
 
 def site_topics(details: StudyDetails, studies: list[StudyDetails]) -> Iterator[Topic]:

@@ -10,7 +10,7 @@ from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
 from appliance.sdk.review.shared_data import column_statistics, sends_update
-from appliance.sdk.review.sites import describe_sites
+from appliance.sdk.review.sites import describe_sites, find_decision
 from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
 from appliance.sdk.views.review import UNUSUAL_HEADING, Topic
 from appliance.sdk.views.studies import StudyDetails
@@ -31,7 +31,7 @@ _CONTINUED = " ... (more below)"
 def summarize(details: StudyDetails, site: NodeName, local: LocalFindings, *, may_repeat: bool) -> list[Topic]:
     """Return the summary at full length. What is unusual precedes all text of the study's author."""
     study = details.study
-    inputs = find_inputs(details, local)
+    inputs = find_inputs(details, site, local)
 
     unusual = [*unusual_settings(study, inputs), *local.unusual]
     if may_repeat:
@@ -128,8 +128,14 @@ def _describe_sent(details: StudyDetails, site: NodeName) -> str:
         text += f" Under your name: {', '.join(named)}."
 
     if study.task.is_built_in:
-        return f"No rows, but {text}"
-    return f"Whatever the code sends. If it is honest: {text}"
+        text = f"No rows, but {text}"
+    else:
+        text = f"Whatever the code sends. If it is honest: {text}"
+
+    if find_decision(details, site) == "refused":
+        refusal = "Nothing, because this site has refused. The members keep anything that it sent before."
+        return f"{refusal} With an approval: {text}"
+    return text
 
 
 def _describe_numbers(details: StudyDetails, site: NodeName) -> str:

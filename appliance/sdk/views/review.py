@@ -37,6 +37,7 @@ class StudyReview(Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: the study's state, such as "is waiting for approvals".
+        decision: a sentence with the site's decision; empty while it is due, or if the site takes no part.
         digest, settings: the digest to which an approval is bound, and the study file that has this digest.
         commands: what the site's operator can do about the study.
         is_open: whether the site can still approve or refuse the study.
@@ -51,3 +52,4 @@ class StudyReview(Struct, frozen=True, kw_only=True):
     commands: list[ReviewCommand]
     is_open: bool
     summary: list[Topic] = []
+    decision: str = ""

@@ -60,7 +60,9 @@ class Performance(Struct, frozen=True, kw_only=True):
         events: the evaluated rows of a binary task's second class; None for other tasks, or if it is not shared.
         rows_text: for display, such as "151 of 800".
         estimates: by the keys of ``ResultSummary.metrics``, and a substitute loss. A metric without a value is omitted.
-        calibration: the points of the calibration plot, by ascending prediction; empty if there is no plot.
+        calibration: the calibration bins, by ascending prediction; empty if there are none.
+        has_wide_bins: whether the calibration bins mix rows with very different predictions, so that a plot would
+            mislead. A group of several sites then has no points.
         is_withheld: whether all but the rows are withheld, because the figures would reveal a site's small class.
     """
 
@@ -74,6 +76,7 @@ class Performance(Struct, frozen=True, kw_only=True):
     estimates: dict[str, Estimate] = {}
     calibration: list[CalibrationPoint] = []
     is_withheld: bool = False
+    has_wide_bins: bool = False
 
 
 class SitePart(Struct, frozen=True, kw_only=True):

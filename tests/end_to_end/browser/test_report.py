@@ -177,3 +177,14 @@ async def test_printed_report_is_light_and_clips_nothing(browser: Browser, repor
         )
         assert clipped == []
         assert await view.page.evaluate("getComputedStyle(document.body).color") == "rgb(23, 28, 36)"
+
+
+async def test_printed_report_has_every_label_of_its_axes_on_the_page(browser, reports):
+    page_size = {"width": A4_CONTENT_WIDTH, "height": A4_CONTENT_HEIGHT}
+    async with open_report(browser, reports / "mortality", viewport=page_size) as view:
+        await view.page.emulate_media(media="print")
+        edges = await view.page.locator("svg text").evaluate_all(
+            "labels => labels.map(label => label.getBoundingClientRect().right)"
+        )
+
+    assert max(edges) <= A4_CONTENT_WIDTH

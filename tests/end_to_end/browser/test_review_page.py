@@ -132,3 +132,25 @@ async def test_printed_review_binds_its_command_to_the_study_that_has_the_name(b
             f"p2pfl-node study approve digits --digest {short_digest(DIGITS.digest)}",
             "p2pfl-node study refuse digits",
         ]
+
+
+async def test_open_review_stays_and_shows_the_decision(browser: Browser) -> None:
+    node = StudiesNode()
+    node.put(DIGITS, [], **UNDECIDED)
+    async with open_node(browser, node, "/study/digits") as view:
+        sites = {**SITES, "node0": SiteView.missing("refused")}
+        node.put(DIGITS, [], {"refused_by": ["node0", "node2"]}, state="training", text="is training", sites=sites)
+
+        await expect(view.page.locator("#heading #own-decision")).to_contain_text("refused")
+        await expect(view.page.locator("#review")).to_be_visible()
+
+
+async def test_overview_requests_no_summary_of_a_proposal(browser: Browser) -> None:
+    node = StudiesNode()
+    node.put(DIGITS, [], proposal="pending", **UNDECIDED)
+    async with open_node(browser, node) as view:
+        requests = []
+        view.page.on("request", lambda request: requests.append(request.url))
+        await view.open()
+
+        assert not any("/summary" in url for url in requests)

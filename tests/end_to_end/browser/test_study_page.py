@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from playwright.async_api import Browser, expect
 
 from appliance.protocol.settings import Rounds, TaskSettings
+from appliance.sdk.views.problems import ProblemView
 from tests.end_to_end.browser import scenes, study_scenes
 from tests.end_to_end.browser.conftest import ConsolePage, open_console, open_node
 from tests.end_to_end.browser.study_scenes import LONG_NAME, MARKUP, StudiesNode, binary, history
@@ -418,3 +419,14 @@ async def test_private_trees_show_a_curve_for_each_column(browser: Browser, tmp_
         assert set(await card.locator(".chart-title").all_inner_texts()) == {"x", "year", "kind"}
         await expect(card.locator(".terms li").first).to_contain_text("hash code 9")
         assert view.errors == []
+
+
+@pytest.mark.parametrize(("kind", "study"), [("fault-training", "loans"), ("fault-task", None)])
+async def test_study_page_shows_this_sites_fault_in_it(browser, kind, study):
+    node = study_scenes.typical()
+    problem = ProblemView(kind, "node0: IndexError in train.py.", "See the log.", node="node0", study=study)
+    node.state = replace(node.state, problems=[problem])
+    async with open_node(browser, node) as view:
+        for name in ("loans", "costs"):
+            await view.open(f"/study/{name}")
+            assert ("IndexError" in await view.page.inner_text("main")) == (name == "loans")

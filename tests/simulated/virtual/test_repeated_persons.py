@@ -105,3 +105,24 @@ async def test_class_of_few_persons_counts_in_the_total_but_is_in_no_figure_of_i
     assert (summary.groups[-1].rows, summary.groups[-1].events) == (rows, events)
     withheld = {site.name for site in summary.by_site if site.is_withheld}
     assert withheld == {"node0", "node2"}, "the total less two sites would give the third"
+
+
+@pytest.mark.parametrize(("persons_with_events", "is_withheld"), [(29, False), (10, False), (9, True)])
+@on_virtual_time
+async def test_figures_of_one_site_need_ten_persons_in_each_class(tmp_path, persons_with_events, is_withheld):
+    lines = ["id,x,y\n"]
+    for person in range(29):
+        lines += [f"v{person},{visit},{int(person < persons_with_events and visit % 2)}\n" for visit in range(36)]
+
+    async with consortium(tmp_path, founders=3) as (cluster, _):
+        await declare_tables(cluster, {"node0": in_last_period})
+        (cluster.folder / "node0-validation.csv").write_text("".join(lines))
+        alone = Privacy("sum", sites=("node0",), trusted_sites=True)
+        await start(cluster, "node0", study("s", "trees", privacy=alone))
+        await cluster.until(lambda: is_finished(cluster, "s"))
+        await cluster.run(2)
+        (total,) = cluster["node1"].summary("s").groups
+
+    assert total.rows == 29 * 36
+    assert total.is_withheld == is_withheld
+    assert ("auroc" in total.estimates) != is_withheld

@@ -7,13 +7,15 @@ from msgspec.structs import replace
 
 from appliance.aggregation.counts import Counts
 from appliance.cli.shared.summary_output import print_summary
+from appliance.node.status.site_participation import training_rounds
+from appliance.node.status.site_results import round_results, site_results
 from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.summary_tables import summary_tables
 from bench.intervals import count, delong, draw
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import require_approval, start
+from tests.simulated.virtual.operators import require_approval, set_approval, start
 from tests.simulated.virtual.test_studies import lineage, wait_until_finished
 from tests.simulated.virtual.test_study_rounds import ONE_ROUND
 from tests.simulated.virtual.test_validation_sites import make_study
@@ -157,3 +159,41 @@ async def test_study_that_can_not_advance_names_the_site(tmp_path):
         for _ in range(10):
             await cluster.run(7)
             assert "node2" in text()
+
+
+@pytest.mark.parametrize("retained_reports", [200, 1], ids=["retained", "dropped"])
+@on_virtual_time
+async def test_weights_are_those_of_the_rounds_that_trained_the_model(tmp_path, monkeypatch, retained_reports):
+    monkeypatch.setattr("appliance.federation.studies.site_metrics.RETAINED_REPORTS", retained_reports)
+    async with running(tmp_path, nodes=4, rounds=ONE_ROUND, start=False) as cluster:
+        require_approval(cluster, "node3")
+        cluster.start()
+        await wait_until_finished(cluster, "toy")
+        for site, rows in {"node0": 100, "node1": 100, "node2": 200, "node3": 400}.items():
+            site_faults.claim_rows(cluster, site, rows)
+        study = make_study("s", last=8)
+        await start(cluster, "node0", replace(study, rounds=replace(study.rounds, interval_s=5.0)))
+        await cluster.until(lambda: len(lineage(cluster, "s")) >= 5)
+        await set_approval(cluster, "node3", "s", approves=True)
+        await wait_until_finished(cluster, "s")
+        state = cluster["node0"]._core.studies.by_name["s"]
+
+    trained = [model for model, _ in training_rounds(state)]
+    with_late_site = [model.version for model in trained if "node3" not in model.absent]
+    fraction = len(with_late_site) / len(trained)
+    assert 0 < fraction < 1
+
+    last = site_results(state, trained[0].version)
+    assert last == round_results(state, trained[0].version)
+    assert (last["node3"].samples, last["node3"].share) == (400, pytest.approx(fraction / 2))
+    assert last["node2"].share == pytest.approx(fraction / 4 + (1 - fraction) / 2)
+
+    if retained_reports > 1:
+        only_evaluated = site_results(state, min(with_late_site) - 1)
+        assert only_evaluated["node3"].metrics is not None
+        assert [(each.samples, each.share) for each in only_evaluated.values()] == [
+            (100, pytest.approx(0.25)),
+            (100, pytest.approx(0.25)),
+            (200, pytest.approx(0.5)),
+            (0, 0.0),
+        ]

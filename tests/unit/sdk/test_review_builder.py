@@ -91,3 +91,44 @@ def test_analysis_promises_to_hide_a_site_only_without_trusted_sites(trusted):
     text = text_of(build_review(details(study), [], "node0"), "shared")
     assert "not only the result. That includes" in text
     assert ("hides each site's part" in text) is not trusted
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        TaskSettings("tabular", options={"label": "y", "classes": ["0", "1"], "numbers": ["x"], "held_out": 0.2}),
+        TaskSettings("image-classification", options={"classes": ["a", "b"], "held_out": 0.2}),
+    ],
+    ids=["table", "images"],
+)
+@pytest.mark.parametrize("last", [0, 5])
+def test_only_a_training_site_is_told_of_a_split(task, last):
+    study = replace(SUMMED, task=task, rounds=Rounds(last=last, validation_only=("node2",)))
+
+    def mentions_split(site):
+        review = build_review(details(study), [], site)
+        summary = " ".join(text for topic in review.summary for text in topic.texts)
+        text = summary + text_of(review, "overview", "shared", "work")
+        return "20 %" in text or "set aside" in text
+
+    assert mentions_split("node0")
+    assert not mentions_split("node2")
+
+
+@pytest.mark.parametrize("state", ["training", "finished"])
+def test_review_has_this_sites_decision_and_the_way_to_withdraw(state):
+    sites = {"node0": SiteView("waiting"), "node1": SiteView.missing("refused"), "node2": SiteView.missing("approval")}
+    found = replace(with_view(SUMMED, state=state, sites=sites), approved_by=["node0"], refused_by=["node1"])
+    approving, refusing, undecided = (build_review(found, [], site) for site in sites)
+
+    assert "approved" in approving.decision
+    assert [step.command for step in approving.commands] == ["p2pfl-node study refuse loans"]
+    assert "refused" in refusing.decision
+    assert next(topic for topic in refusing.summary if topic.heading == "you send").texts[0].startswith("Nothing")
+    assert bool(undecided.decision) == (state == "finished")
+
+
+def test_double_quote_in_a_setting_is_not_escaped_like_an_invisible_character():
+    review = build_review(details(replace(SUMMED, description='the "frail" group')), [], "node0")
+
+    assert 'the \\"frail\\" group' in review.settings

@@ -2,7 +2,7 @@
 
 import { chart, dot, left, legend, legendEntry, shape, top } from "./charts.js";
 import { h } from "./elements.js";
-import { count, number } from "./format.js";
+import { count, listed, number } from "./format.js";
 import { extent, percentScale, squareRootScale } from "./scales.js";
 import { store } from "./store.js";
 import { estimateText, groupName, OBSERVED_EXPECTED, roleClass } from "./summary.js";
@@ -57,7 +57,25 @@ function calibrationPlot(scale, result, name) {
   );
 }
 
-/** Draw the results, which are pairs of a name and a `Performance`. */
+function hasPlot([, result]) {
+  return hasPoints(result) && !result.has_wide_bins;
+}
+
+function wideBinsNote(namedResults) {
+  const names = namedResults.filter(([, result]) => result.has_wide_bins).map(([name]) => name);
+  if (names.length === 0) return null;
+
+  return note(
+    `No plot: ${listed(names)}. Each bin must hide single persons, which leaves too few bins here. They mix low and `,
+    "high predictions, whose errors cancel out, so even a poorly calibrated model could lie on the diagonal.",
+  );
+}
+
+/** Draw the results, which are pairs of a name and a `Performance`, and name those that have no plot. */
+function plotsWithNote(namedResults, kind) {
+  return [wideBinsNote(namedResults), plotGrid(namedResults.filter(hasPlot), kind)];
+}
+
 function plotGrid(namedResults, kind) {
   if (namedResults.length === 0) return null;
 
@@ -74,11 +92,10 @@ function pointRow(name, point) {
 }
 
 function pointTable(namedResults, kind) {
-  if (namedResults.length === 0) return null;
-
   const headings = ["Sites", "Rows", "Events", "Predicted", "Observed", "95 % interval"];
   const rows = namedResults.flatMap(([name, result]) => result.calibration.map((point) => pointRow(name, point)));
-  return disclosure("Table of the plotted values", table(`Calibration of the ${kind}`, headings, rows));
+  if (rows.length === 0) return null;
+  return disclosure("Table of the bins", table(`Calibration of the ${kind}`, headings, rows));
 }
 
 function sitePlots(namedSites) {
@@ -86,7 +103,7 @@ function sitePlots(namedSites) {
 
   // Ten rows for each site would fill a report's pages.
   const values = store.report ? note("The values are in calibration_by_site.csv.") : pointTable(namedSites, "sites");
-  return disclosure("Calibration of each site", plotGrid(namedSites, "sites"), values);
+  return disclosure("Calibration of each site", plotsWithNote(namedSites, "sites"), values);
 }
 
 function noCalibrationReason(summary, details) {
@@ -109,7 +126,7 @@ function hasPoints(result) {
 export function calibrationCard(summary, details) {
   if (!summary?.groups.length || !details) return null;
 
-  const groups = summary.groups.filter(hasPoints);
+  const groups = summary.groups.filter((group) => hasPoints(group) || group.has_wide_bins);
   const namedGroups = groups.map((group) => [groupName(group), group]);
   const isGroupOfItsOwn = (site) => groups.some(({ sites }) => sites.length === 1 && sites[0] === site.name);
   const sites = summary.by_site.filter((site) => hasPoints(site) && !isGroupOfItsOwn(site));
@@ -127,8 +144,8 @@ export function calibrationCard(summary, details) {
   );
   return card(
     { ...header, subtitle: summary.event && `Event: ${summary.event}` },
-    plotLegend,
-    plotGrid(namedGroups, "groups"),
+    [...namedGroups, ...namedSites].some(hasPlot) && plotLegend,
+    plotsWithNote(namedGroups, "groups"),
     pointTable(namedGroups, "groups"),
     sitePlots(namedSites),
   );

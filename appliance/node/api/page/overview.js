@@ -53,13 +53,15 @@ function noStudyCard(status) {
   return h("section", { id: "learning", class: "card empty" }, h("h1", {}, title), advice);
 }
 
-function curvePreview(study, curves) {
+function curvePreview(study, curves, details) {
+  if (study.proposal) return null;
+
   const points = curves.value;
   if (!points) return pending(curves);
 
   const loadingError = curves.error ? pending(curves) : null;
   const [metric] = plottedMetrics(study, points);
-  const scope = study.validation_only.length > 0 && note(`${curveScope(study)}.`);
+  const scope = study.validation_only.length > 0 && note(`${curveScope(study, details)}.`);
   if (metric) return [loadingError, mainCurve(study, points, metric), scope];
   return [loadingError, h("p", { class: "placeholder" }, noCurveReason(study))];
 }
@@ -75,7 +77,7 @@ function learningCard(status) {
   const openButton = h("a", { class: "button", href: studyLink(study.name) }, "Open study");
   const description = details?.study.description;
   const result = resultFigures(study, curves?.value, details, MAX_HEADLINE_METRICS);
-  const preview = study.is_analysis ? analysisPreview(study) : curvePreview(study, curves);
+  const preview = study.is_analysis ? analysisPreview(study) : curvePreview(study, curves, details);
   return h(
     "section",
     { id: "learning", class: "card", "aria-label": "Current study" },

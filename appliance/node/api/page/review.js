@@ -41,7 +41,10 @@ function decisionCard(review) {
     ),
   ];
   const facts = factList([["Digest", digest], ...review.commands.map(commandFact)]);
-  if (!review.is_open) return card({ id: "decision", title: "Digest of the study" }, facts);
+  if (!review.is_open) {
+    const title = review.decision ? `Decision of ${review.site}` : "Digest of the study";
+    return card({ id: "decision", title }, facts);
+  }
 
   const blankFields = SIGNATURE_FIELDS.map((label) => [label, ""]);
   return card(
@@ -74,6 +77,7 @@ export function reviewOrigin(study) {
   const [date] = new Date(1000 * at).toISOString().split("T");
   return [
     review && h("p", { class: "description" }, `The study ${review.state}`),
+    review?.decision && h("p", { id: "own-decision", class: "description" }, h("b", {}, review.decision)),
     note("Review for the site ", h("b", {}, node), ` of the cluster ${cluster}, on ${date} (UTC)`),
   ];
 }

@@ -148,8 +148,9 @@ export function methodsOf(study) {
   });
 }
 
-/** Return the cache entry of the summary of a model's result. An analysis has none. */
+/** Return the cache entry of the summary of a model's result. An analysis and a proposal have none. */
 export function summaryOf(study) {
+  if (study.proposal) return { value: null, error: "" };
   return cached("summary", study, {
     dependencies: [lineageKey(study), study.approvals],
     load: () => getJson(`v1/studies/${encodeURIComponent(study.name)}/summary`, {}),

@@ -18,7 +18,7 @@ import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCar
 import { formatMetricOf, hasNoise, metricLabel, studyResult } from "./metrics.js";
 import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { reviewCards, reviewOrigin } from "./review.js";
-import { compareLink, studyLink } from "./routes.js";
+import { compareLink, setQuery, studyLink } from "./routes.js";
 import { siteCurveCard } from "./site_curves.js";
 import { forestCard, siteCard } from "./sites.js";
 import { curvesOf, detailsOf, methodsOf, store, summaryOf } from "./store.js";
@@ -57,6 +57,9 @@ const DECISIONS = new Map([
   ["refused", "refused"],
 ]);
 const MAX_HEADLINE_METRICS = 5;
+const PROGRAM_TASKS = new Set(["script", "flower"]);
+/** The faults that the node reports instead of this site's absence, and that may name no study. */
+const ABSENCE_FAULTS = new Set(["fault-disk", "fault-state", "fault-task", "fault-trainer", "fault-training"]);
 
 // --- the result ---
 
@@ -160,11 +163,19 @@ function summaryCard(study, points, details, summary) {
   );
 }
 
-const SCRIPT_CURVE_SCOPE = "The script's metrics, averaged over the sites by their validation samples";
+/** Return how the learning curves combine the sites. A program's finished metrics can only be averaged. */
+function combination(study, details) {
+  const pooled = "On the pooled validation sets of the sites";
+  if (!PROGRAM_TASKS.has(details?.study.task?.name)) return pooled;
+
+  const averaged = "averaged over the sites by their validation samples";
+  const reportsScores = studyResult(study)?.metrics.usual !== undefined;
+  return reportsScores ? `${pooled}; the code's own metrics are ${averaged}` : `The code's metrics, ${averaged}`;
+}
 
 /** Return whom the learning curves describe. */
-export function curveScope(study) {
-  const text = "On the pooled validation sets of the sites";
+export function curveScope(study, details) {
+  const text = combination(study, details);
   if (hasMixedMetrics(study)) return `${text}, internal and external together`;
   if (study.validation_only.length > 0) return `${text}, including validation-only sites`;
   return text;
@@ -184,14 +195,13 @@ function curveCard(study, curves, details) {
   const metrics = plottedMetrics(study, points);
   if (metrics.length === 0) return card(header, note(noCurveReason(study)));
 
-  const isScript = details?.study.task?.name === "script";
   const [mainMetric, ...otherMetrics] = metrics;
   const largeCurve = mainCurve(study, points, mainMetric);
   const pairedMetrics = metrics.map((metric) => pairedMetric(study, points, metric));
   const smallMetrics = otherMetrics.filter((metric) => !pairedMetrics.includes(metric));
   const smallCurves = smallMetrics.map((metric) => smallCurve(study, points, metric));
   return card(
-    { ...header, subtitle: isScript ? SCRIPT_CURVE_SCOPE : curveScope(study) },
+    { ...header, subtitle: curveScope(study, details) },
     curves.error && pending(curves),
     largeCurve,
     smallCurves.length > 0 && h("div", { class: "multiples" }, smallCurves),
@@ -303,6 +313,10 @@ function studyHeading(study, details) {
 
 function concernsStudy(problem, study) {
   if (problem.study === study.name || problem.stops) return true;
+  if (problem.kind === "fault-data") return store.status.suspect_data_studies.includes(study.name);
+  if (ABSENCE_FAULTS.has(problem.kind) && problem.study === null) {
+    return study.state !== "finished" && Object.hasOwn(study.sites, problem.node);
+  }
   if (study.state !== "training") return false;
   if (!problem.kind.startsWith("site-")) return false;
   if (study.is_analysis) return Object.hasOwn(study.sites, problem.node);
@@ -395,7 +409,10 @@ function trainingPage(study, detailsEntry) {
 export function studyPage({ name, query }) {
   const study = store.status.studies.find((candidate) => candidate.name === name);
   if (!study) return unknownStudy(name);
-  if (showsReview(study, query)) return [reviewHeading(study), reviewCards(study)];
+  if (showsReview(study, query)) {
+    if (query.get("view") !== "review") setQuery("view", ["review"]); // it stays open when the decision arrives
+    return [reviewHeading(study), reviewCards(study)];
+  }
 
   const detailsEntry = detailsOf(study);
   const problems = store.status.problems.filter((problem) => concernsStudy(problem, study));

@@ -11,12 +11,14 @@ from appliance.federation.studies.data_history import (
     MAX_FREQUENT_RESTARTS,
     MAX_REPORTS_PER_ROUND,
     RETAINED_SITE_CHANGES,
+    DataHistory,
 )
 from appliance.federation.studies.retained_models import retained_models
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import CommittedChange, ReportData
 from appliance.protocol.settings import Models, Privacy, Rounds, TaskSettings
+from appliance.protocol.study import Study
 from tests.unit.federation.rounds.entries import Log
 from tests.unit.federation.studies.test_state import SITES, SummedStudy
 
@@ -209,3 +211,23 @@ def test_finished_study_takes_no_report():
     log = ChangingStudy()
     log.state.state = "finished"
     assert not log.report()
+
+
+SMALL_CLASS = DataState(rows_per_person=16)
+ENOUGH_PERSONS = DataState(rows_per_person=64, has_enough_persons=True)
+
+
+def test_small_class_counts_only_for_its_site_and_until_the_data_changes():
+    history = DataHistory().with_report("a", SMALL_CLASS, base=1, round_=1, study_round=1)
+    history = history.with_report("b", ENOUGH_PERSONS, base=1, round_=1, study_round=1)
+    assert history.rows_per_person_of_small_class(["a", "b"], version=2) == 16
+    assert history.rows_per_person_of_small_class(["b", "c"], version=2) == 0
+
+    history = history.with_report("a", replace(ENOUGH_PERSONS, changes=1), base=3, round_=3, study_round=3)
+    assert history.rows_per_person_of_small_class(["a"], version=2) >= 16
+    assert history.rows_per_person_of_small_class(["a"], version=3) == 0
+
+
+def test_site_takes_back_a_small_class_only_with_a_change_of_its_data():
+    assert not ENOUGH_PERSONS.to_share(Study("s"), recorded=SMALL_CLASS).has_enough_persons
+    assert replace(ENOUGH_PERSONS, changes=1).to_share(Study("s"), recorded=SMALL_CLASS).has_enough_persons

@@ -182,3 +182,21 @@ def test_any_reports_give_finite_estimates(reported, outcome):
     for result in results:
         assert msgspec.json.decode(msgspec.json.encode(result), type=type(result)) == result
     group.site_adjusted_auroc()
+
+
+def test_group_has_wide_bins_if_much_of_it_is_at_sites_with_few_events():
+    rng = np.random.default_rng(0)
+    rows = {site: draw(rng, 80, 0.25) for site in "abc"} | {site: draw(rng, 1500, 0.25) for site in "xy"}
+
+    assert group_of(rows, ["a", "b", "c"]).has_wide_bins()
+    assert not group_of(rows, ["a", "x", "y"]).has_wide_bins()
+    assert performance(report(*rows["a"])).has_wide_bins
+    assert not performance(group_of(rows, ["a", "b"]).pooled).has_wide_bins
+
+
+@pytest.mark.parametrize("levels", [[0.0], [-1.0, 1.0]])
+def test_model_with_few_different_predictions_has_no_wide_bins(levels):
+    result = performance(report(np.repeat(levels, 200), np.arange(200 * len(levels)) % 3 == 0))
+
+    assert len(result.calibration) == len(levels)
+    assert not result.has_wide_bins
