@@ -33,6 +33,7 @@ from appliance.node.handlers.member_checks import members_view
 from appliance.node.monitor import Monitor
 from appliance.node.proposals.handler import ProposalHandler
 from appliance.node.services import Services
+from appliance.node.status.diagnostics import with_proposals
 from appliance.node.status.finished_studies import FinishedStudies, FinishedView, with_current_ages
 from appliance.node.status.membership import (
     past_changes,
@@ -106,12 +107,12 @@ class Backend:
 
     def status(self) -> Status:
         status = self._monitor.status()
-        return msgspec.structs.replace(status, studies=[*status.studies, *self._proposals.views()])
+        return with_proposals(status, self._proposals.views())
 
     def active_status(self, study: StudyName | None = None) -> Status:
         """Return the status without most finished studies. It includes ``study``, if that exists."""
         status = self._monitor.active_status(also=() if study is None else [study])
-        return msgspec.structs.replace(status, studies=[*status.studies, *self._proposals.views()])
+        return with_proposals(status, self._proposals.views())
 
     def finished_studies(self) -> FinishedStudies:
         return self._monitor.finished_studies()

@@ -112,9 +112,9 @@ class Executor:
             loop = asyncio.get_running_loop()
             loop.call_exception_handler({"message": "a background task failed", "exception": error})
 
-    def report_fault(self, area: str, error: Exception) -> None:
-        """Record an error as the fault of an area, such as ``training``."""
-        fault = Fault.from_error(area, error)
+    def report_fault(self, area: str, error: Exception, study: str | None = None) -> None:
+        """Record an error as the fault of an area, such as ``training``, and of the study whose work has failed."""
+        fault = Fault.from_error(area, error, study)
         unexpected = None if isinstance(error, ApplianceError) else error
         self.faults.report(fault, unexpected)
 

@@ -26,6 +26,7 @@ STUDIES = {
     "validated": ["mortality", "rare", "hostile"],
     "typical": ["loans", "costs", "audit", "private"],
     "analyses": ["breast"],
+    "scripts": ["pooled"],
 }
 A4_CONTENT_WIDTH = 680
 A4_CONTENT_HEIGHT = 1000
@@ -188,3 +189,8 @@ async def test_printed_report_has_every_label_of_its_axes_on_the_page(browser, r
         )
 
     assert max(edges) <= A4_CONTENT_WIDTH
+
+
+async def test_report_of_a_script_says_that_its_curves_are_averaged(browser, reports):
+    async with open_report(browser, reports / "pooled") as view:
+        assert "averaged" in await view.page.inner_text("#curves .title")

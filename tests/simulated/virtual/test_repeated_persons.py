@@ -115,10 +115,10 @@ async def test_figures_of_one_site_need_ten_persons_in_each_class(tmp_path, pers
         lines += [f"v{person},{visit},{int(person < persons_with_events and visit % 2)}\n" for visit in range(36)]
 
     async with consortium(tmp_path, founders=3) as (cluster, _):
-        await declare_tables(cluster, {"node0": in_last_period})
+        await declare_tables(cluster, dict.fromkeys(cluster.configs, in_last_period))
         (cluster.folder / "node0-validation.csv").write_text("".join(lines))
         alone = Privacy("sum", sites=("node0",), trusted_sites=True)
-        await start(cluster, "node0", study("s", "trees", privacy=alone))
+        await start(cluster, "node0", study("s", "trees", last=4, privacy=alone))
         await cluster.until(lambda: is_finished(cluster, "s"))
         await cluster.run(2)
         (total,) = cluster["node1"].summary("s").groups

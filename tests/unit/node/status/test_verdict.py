@@ -7,7 +7,10 @@ from msgspec.structs import replace
 
 from appliance.cli.status import render
 from appliance.common.absence_reasons import ABSENCE_TEXTS
-from appliance.node.status.diagnostics import diagnose
+from appliance.common.fault_registry import Fault
+from appliance.common.problems.studies import CODE_FAILED
+from appliance.node.status.diagnostics import diagnose, with_proposals
+from appliance.node.status.problem_views import report
 from appliance.sdk.views.models import SiteResultView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import CertificateView, DiskView
@@ -102,3 +105,22 @@ def test_verdict_is_healthy_only_without_problems_and_warnings(applied):
     assert not (is_called_healthy and _warnings(status))
     assert is_called_healthy or applied
     assert status.verdict in render(status).renderables[0].plain
+
+
+@pytest.mark.parametrize("phase", ["pending", "refused"])
+def test_node_with_only_a_proposal_names_it(phase):
+    empty = diagnose(replace(HEALTHY, studies=[], study=None, sites={}))
+    status = with_proposals(empty, [study("risk", "waiting", "is proposed", version=None, proposal=phase)])
+
+    assert status.verdict != empty.verdict
+    assert "risk" in status.underway
+    assert with_proposals(HEALTHY, status.studies).verdict == HEALTHY.verdict
+
+
+def test_fault_in_one_study_does_not_hide_the_failure_of_another():
+    failures = [report(CODE_FAILED, node="node0", study=name, reason="IndexError") for name in ("digits", "other")]
+    status = replace(HEALTHY, studies=[replace(HEALTHY.studies[0], problems=failures)])
+
+    problems = diagnose(status, [Fault.from_error("training", IndexError(), "digits")]).distinct_problems
+
+    assert {(each.kind, each.study) for each in problems} == {("fault-training", "digits"), ("code-failed", "other")}
