@@ -26,6 +26,7 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import CommittedChange, SignedRequest
+from appliance.protocol.settings import Privacy
 from appliance.protocol.study import Study
 from appliance.trainer.loading import task_loader
 from appliance.trainer.privacy.ledger import LedgerEntry
@@ -171,7 +172,7 @@ def studies(stored: Path, cluster: str) -> dict[StudyName, StudyState]:
 
 def test_study_digests_are_unchanged(stored: Path) -> None:
     """Approvals and privacy ledgers are keyed by them."""
-    assert Study(name="x").digest == DEFAULT_STUDY_DIGEST
+    assert Study(name="x", privacy=Privacy("sealed")).digest == DEFAULT_STUDY_DIGEST
     for cluster in ("clean", "killed"):
         recorded = json.loads((stored / f"{cluster}.json").read_text())["studies"]
         decoded = {name: state.study.digest for name, state in studies(stored, cluster).items()}

@@ -36,7 +36,7 @@ def train(names, step, strategy, exchange, *, sites=3, rounds=2, order=range(4))
     model = ProgramModel({names[index]: FIRST[index] for index in order}, [names[2]]).initial_model(b"")
     privacy = Privacy("sum", site_metrics="shared") if exchange == "sum" else Privacy("sealed")
     attackers = (sites - 3) // 2 if strategy == "krum" else 1
-    study = Study("s", aggregation=Aggregation(strategy, attackers=attackers), privacy=privacy)
+    study = Study("s", aggregation=Aggregation(strategy, attackers=attackers, norm_limit=True), privacy=privacy)
     members = [f"site{number}" for number in range(sites)]
     plan = SimulatedLog(study, InitialModel(compute_digest(model)), model, members).plan
     for round_ in range(rounds):

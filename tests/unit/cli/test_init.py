@@ -255,7 +255,7 @@ def test_generated_config_and_study_round_trip(tmp_path: Path) -> None:
 def test_generated_study_has_only_chosen_keys_and_round_timing(tmp_path: Path) -> None:
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1))
     keys = [line.partition(" ")[0] for line in file.with_name("study.toml").read_text().splitlines() if "=" in line]
-    assert keys == ["name", "name", "data", "deadline_s", "interval_s", "trusted_sites"]
+    assert keys == ["name", "name", "data", "deadline_s", "interval_s", "exchange", "trusted_sites"]
 
 
 def test_pki_issues_certificate_from_csr_and_guards_against_duplicates(tmp_path: Path) -> None:

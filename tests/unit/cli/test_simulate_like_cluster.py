@@ -24,6 +24,7 @@ TASK = 'name = "tabular"\noptions = { label = "y", classes = [0, 1], numbers = [
 SHARDS = ("--sites=3", "--data=table:t.csv")
 CONFIGS = tuple(f"--config=c/node{number}/node.toml" for number in range(3))
 TASKS = Path(__file__).parents[2] / "end_to_end" / "process" / "tasks"
+SEALED = 'privacy.exchange = "sealed"'
 GAINS = Simulation.gains
 SCRIPT = """\
 import pathlib
@@ -126,7 +127,7 @@ def test_run_starts_from_initial_and_warns_that_its_training_rows_are_unknown(la
         'initial = "t.csv"',
         'initial = "study:earlier"',
         'rounds.watch = "RMSE"',
-        "aggregation.most_samples = 10",
+        f"aggregation.most_samples = 10\n{SEALED}",
     ],
 )
 def test_study_that_would_not_start_or_train_is_refused_by_its_key(line):
@@ -151,9 +152,9 @@ def test_key_that_is_not_reproduced_is_named_only_if_it_is_set(line):
 
 
 def test_sealed_updates_are_compressed_and_their_error_ends_with_the_run():
-    write()
+    write(SEALED)
     (exact,) = last_models()
-    write('delivery.compression = "int8"')
+    write(f'delivery.compression = "int8"\n{SEALED}')
     first, second = last_models(runs=2)
     assert first == second != exact
 
@@ -261,11 +262,11 @@ def test_site_that_is_not_a_member_is_named_and_does_not_count():
 def test_check_fails_only_if_most_samples_rejects_the_update():
     write('aggregation.most_samples = 10\nprivacy.exchange = "sum"')
     run("check", "s.toml", CONFIGS[0])
-    write("aggregation.most_samples = 10")
+    write(f"aggregation.most_samples = 10\n{SEALED}")
     assert "most_samples" in run("check", "s.toml", CONFIGS[0], status=1)
 
     Path("s.toml").unlink()
-    write_script(0.0, "aggregation.most_samples = 10")
+    write_script(0.0, f"aggregation.most_samples = 10\n{SEALED}")
     assert "most_samples" in run("check", "s.toml", CONFIGS[0], status=1)
 
 
@@ -343,7 +344,9 @@ def test_trees_run_with_the_rounds_that_they_need():
 
 
 @pytest.mark.usefixtures("nodes")
-@pytest.mark.parametrize("line", ["aggregation.most_samples = 10\nprivacy.epsilon = 1.0", "privacy.epsilon = 8.0"])
+@pytest.mark.parametrize(
+    "line", [f"aggregation.most_samples = 10\nprivacy.epsilon = 1.0\n{SEALED}", "privacy.epsilon = 8.0"]
+)
 def test_first_study_that_excludes_the_site_does_not_fail_the_check_of_the_node(line):
     configure(0, "data.table", "epsilon = 1.0")
     write(line, last=3)

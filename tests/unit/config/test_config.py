@@ -92,7 +92,7 @@ def test_load_rejects_missing_unreadable_or_non_utf8_file(tmp_path: Path) -> Non
         ("[trainer]\ndevice = 'gpu'\n", 'trainer.device: must be one of "auto", "cpu", "cuda"'),
         ("[operator]\nmetrics = ':9'\n", 'operator.metrics: must be an address and a port, such as "0.0.0.0:9464"'),
         ("[operator]\nport = 70000\n", "operator.port: must be an integer <= 65535"),
-        ("[studies]\naccept = 'none'\n", 'studies.accept: must be one of "ask", "all"'),
+        ("[studies]\naccept = 'none'\n", 'studies.accept: must be one of "ask", "public", "all"'),
         ("[studies]\nacept = 'all'\n", "studies.acept: unknown key; did you mean accept?"),
         ("[studies]\ncode = 3\n", "studies.code: must be a path, but is 3"),
         ("[data.a]\nsource = 'xml'\n", 'data.a.source: must be one of "digits", "mnist", "table", "images"'),

@@ -51,7 +51,7 @@ pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
 FOUR_NODES = ["node0", "node1", "node2", "node3"]
 FIVE_NODES = [*FOUR_NODES, "node4"]
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
-STUDY = Study(name="loans")
+STUDY = Study(name="loans", privacy=Privacy("sealed"))
 SCRIPT = Path(check.__code__.co_filename)
 
 

@@ -34,7 +34,7 @@ from appliance.evidence.export import ExportRequest, export_evidence
 from appliance.evidence.store import EvidenceStore
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import SetApproval, SiteRequest, StartStudy
-from appliance.protocol.settings import Member
+from appliance.protocol.settings import Member, Privacy
 from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.client import NodeApi
 from appliance.system.files import write_atomically
@@ -43,7 +43,7 @@ from tests.unit.node.api.fake import FakeNode, served
 
 YEAR = 365 * 24 * 60
 NAMES = ("a", "b", "c", "d")
-STUDY, STARTED = Study(name="long"), ("a", 0.0)
+STUDY, STARTED = Study(name="long", privacy=Privacy("sealed")), ("a", 0.0)
 DIGEST = STUDY.digest
 PLACEHOLDER = bytes(71)
 

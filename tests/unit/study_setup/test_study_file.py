@@ -96,7 +96,10 @@ watch = "auroc"
             id="too-long",
         ),
         ('name = "s"\n[aggregation]\nattackers = -1', "aggregation.attackers: must be an integer >= 0"),
-        ('name = "s"\n[aggregation]\nattackers = 0\nstrategy = "krum"', "aggregation.attackers: must be at least 1"),
+        (
+            'name = "s"\nprivacy.exchange = "sealed"\n[aggregation]\nattackers = 0\nstrategy = "krum"',
+            "aggregation.attackers: must be at least 1",
+        ),
         ('name = "s"\n[aggregation]\nmomentum = 1', "aggregation.momentum: must be a number < 1.0"),
         ('name = "s"\n[aggregation]\ntau = 0', "aggregation.tau: must be a number >= 1e-09"),
         ('name = "s"\n[aggregation]\nmost_drop = 1.5', "aggregation.most_drop: must be a number <= 1.0"),
@@ -109,7 +112,7 @@ watch = "auroc"
             "aggregation.tau: has no effect on fedavgm",
         ),
         (
-            'name = "s"\n[rounds]\nquorum = 2\n[aggregation]\nstrategy = "median"',
+            'name = "s"\nprivacy.exchange = "sealed"\n[rounds]\nquorum = 2\n[aggregation]\nstrategy = "median"',
             "rounds.quorum: is 2, and median needs 3 updates",
         ),
         (
@@ -141,10 +144,10 @@ def test_invalid_study_gives_one_line_error_with_key(text: str, problem: str) ->
             "rounds.quorum: a round needs 4 updates, and the cluster has only 3 members",
         ),
         (
-            Study("s", aggregation=Aggregation("krum")),
+            Study("s", aggregation=Aggregation("krum"), privacy=Privacy("sealed")),
             "aggregation.strategy: a round needs 5 updates, and the cluster has only 3 members",
         ),
-        (Study("s", aggregation=Aggregation("median")), ""),
+        (Study("s", aggregation=Aggregation("median"), privacy=Privacy("sealed")), ""),
         (
             Study("s", privacy=Privacy("sum", colluding=2)),
             "privacy: a round needs 4 updates, and the cluster has only 3 members: with fewer, one site could "
@@ -173,7 +176,7 @@ def _model_of(size: int) -> InitialModel:
 
 @pytest.mark.parametrize(("strategy", "size"), [("mean", 2**32 - 4096), ("fedadam", 1_500_000_000)])
 def test_sealed_study_whose_messages_reach_4_gib_does_not_start(strategy: StrategyName, size: int) -> None:
-    study = Study("s", aggregation=Aggregation(strategy))
+    study = Study("s", aggregation=Aggregation(strategy), privacy=Privacy("sealed"))
     with pytest.raises(OperatorError, match='exchange = "sum"'):
         validate_initial_model(study, _model_of(size))
     assert find_initial_error(study, _model_of(size)) == "", "a stored entry must still replay"

@@ -136,7 +136,7 @@ async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNo
     result = await _invoke(folder, fake, "study", "show", "loans")
     output, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
     text = " ".join(output.split())
-    facts = ["by node1", "sealed", LOANS.description, "[data.loans]", "squares", "Risks", "at most 50", "node2: it"]
+    facts = ["by node1", LOANS.description, "[data.loans]", "squares", "Risks", "at most 50", "node2: it"]
     assert sorted(facts, key=text.index) == facts
     assert max(len(line) for line in output.splitlines() if "--config" not in line) <= 80
     assert settings.splitlines()[0] == f"  # {LOANS.digest}"
@@ -304,16 +304,6 @@ async def test_start_uploads_initial_model_and_approves_study_locally(
     assert _error_message(await _invoke(folder, fake, "study", "start", file)) == fake.refusal
 
 
-async def test_start_warns_if_exchange_defaults_to_sealed(fake: FakeNode, tmp_path: Path) -> None:
-    folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0].parent
-    file = tmp_path / "study.toml"
-    for text, notices in (('name = "loans"\n', 1), ('name = "loans"\nprivacy.exchange = "sum"\n', 0)):
-        file.write_text(text)
-        result = await _invoke(folder, fake, "study", "start", file)
-        assert result.stdout == "started the study loans; it trains: round 13\n"
-        assert result.stderr.count("defaults to sealed") == notices
-
-
 async def test_refusal_on_a_full_disk_revokes_the_approval_and_warns(folder, fake, monkeypatch):
     assert (await _invoke(folder, fake, "study", "approve", "loans")).exit_code == 0
 
@@ -401,14 +391,6 @@ def test_check_dry_runs_unapproved_study_and_leaves_no_files(folder: Path) -> No
     assert [line.split()[0] for line in report[:6]] == ["task", "data", "model", "device", "one", "validation"]
     assert report[1].split(maxsplit=1)[1] == "1437 training rows, 360 validation rows"
     assert {path for path in folder.rglob("*") if path.name != "tried.toml"} == before, "it leaves nothing behind"
-
-
-def test_check_warns_if_exchange_defaults_to_sealed(tmp_path: Path) -> None:
-    folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0].parent
-    result = _check(folder, Study("digits"))
-    assert result.exit_code == 0, result.output
-    assert "Warning: privacy.exchange" in result.stdout
-    assert "privacy.exchange" not in _check(folder, Study("digits", privacy=Privacy("sum"))).stdout
 
 
 def test_check_reports_rounding_and_warns_of_trusted_sites(tmp_path: Path) -> None:

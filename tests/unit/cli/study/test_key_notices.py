@@ -58,7 +58,7 @@ def warned_keys(study):
     ("line", "without_effect", "with_effect"),
     [
         ("privacy.delta = 1e-9", "", "privacy.epsilon = 1\nrounds.last = 1"),
-        ("privacy.colluding = 2", "", 'privacy.exchange = "sum"'),
+        ("privacy.colluding = 2", 'privacy.exchange = "sealed"', 'privacy.exchange = "sum"'),
         ("privacy.epsilon = 1", f"{SCRIPT}rounds.last = 1", "rounds.last = 1"),
         ("rounds.quorum = 2", "", "privacy.trusted_sites = true"),
         ("rounds.patience = 2", EVALUATION, ""),
@@ -66,7 +66,11 @@ def warned_keys(study):
         ("aggregation.most_drop = 0.01", SUMMED, f"{SUMMED}task.options.classes = [0, 1]"),
         ("aggregation.attackers = 2", SHARED, f"{SHARED}\naggregation.norm_limit = true"),
         ("aggregation.norm_limit = true", "", SHARED),
-        ("aggregation.attackers = 2", 'aggregation.strategy = "fedadam"', 'aggregation.strategy = "krum"'),
+        (
+            "aggregation.attackers = 2",
+            'aggregation.strategy = "fedadam"',
+            'aggregation.strategy = "krum"\nprivacy.exchange = "sealed"',
+        ),
         ("aggregation.most_drop = 0.2", 'rounds.watch = "RMSE"', 'rounds.watch = "auroc"'),
         ('delivery.compression = "int8"', SUMMED, f"{SUMMED}task.options.hidden = [64, 64]"),
         ("training.epochs = 2", FLOWER, SCRIPT),

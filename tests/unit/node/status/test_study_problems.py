@@ -12,7 +12,7 @@ from appliance.node.status.study_details import norm_limit_view
 from appliance.node.status.study_findings import has_unchanged_weights, is_without_metrics, study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
 from appliance.protocol.model_metadata import GlobalModel, LimitedRounds, Metrics, Norms, SiteReport
-from appliance.protocol.settings import Aggregation, Rounds, TaskSettings
+from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.model_versions import resolve_alias
@@ -47,7 +47,9 @@ def trained(rounds: Rounds = ROUNDS, judged: Metrics | None = METRICS, versions:
     ]
     models[-1] = replace(models[-1], **last)
     initial = InitialModel(digest=digests[0], task="toy", model_bytes=100)
-    return StudyState(Study(name="digits", rounds=rounds), initial, "node0", 0.0, models=models)
+    return StudyState(
+        Study(name="digits", rounds=rounds, privacy=Privacy("sealed")), initial, "node0", 0.0, models=models
+    )
 
 
 def kinds(state: StudyState) -> list[str]:
