@@ -171,6 +171,7 @@ def build_study(task, changes):
     else:
         values["rounds"] = {"last": 5 if task == "trees" else 2, "interval_s": 0.0, "watch": "loss"}
         values["aggregation.most_drop"] = 1.0
+        values["privacy.exchange"] = "sealed"  # the cases that concern a sum ask for it
         values["privacy.trusted_sites"] = True  # trees need it for sealed updates
 
     content = {}

@@ -103,7 +103,7 @@ STUDY_CHANGES = [
     Change("delivery.compression", "int8"),
     Change("delivery.compression", "int8", given=SUM),
     Change("privacy.exchange", "sealed", given=SUM),
-    Change("privacy.colluding", 2, given={"privacy.exchange": "sealed"}),
+    Change("privacy.colluding", 2),
     Change("privacy.lying", 1),
     Change("privacy.epsilon", 8.0),
     Change("privacy.epsilon", 4.0, given=PRIVATE),

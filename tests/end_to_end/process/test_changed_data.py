@@ -28,7 +28,9 @@ def test_running_study_follows_an_export_a_deletion_and_a_reload(tmp_path):
         cluster.wait_leader()
         until(lambda: not node.status().faults, "the trainer is connected")
         rounds = {"last": 1000, "interval_s": 1.0}
-        Node(node.config_path).start({"name": "s", "task": TASK, "rounds": rounds, "privacy": {"trusted_sites": True}})
+        Node(node.config_path).start(
+            {"name": "s", "task": TASK, "rounds": rounds, "privacy": {"exchange": "sealed", "trusted_sites": True}}
+        )
 
         def wait_for_rows(rows):
             until(

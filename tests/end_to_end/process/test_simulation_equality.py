@@ -50,6 +50,7 @@ for work in site.work(initial={"w": np.zeros(2)}):
 """
 TASKS = Path(__file__).with_name("tasks")
 SUM = {"exchange": "sum"}
+SEALED = {"exchange": "sealed"}
 SHARED = {"exchange": "sum", "site_metrics": "shared"}
 TRUSTED = {"trusted_sites": True}
 NO_DELAY = {"window_s": 0.0}
@@ -122,7 +123,7 @@ def test_network_and_a_study_that_continues_it_with_compressed_sealed_updates(cl
         "continued",
         initial="study:network",
         task=table_task(held_out=0.4),
-        privacy={},
+        privacy=SEALED,
         delivery={"compression": "int8", **NO_DELAY},
     )
     assert len(re.findall(r"node\d: \d+ validation samples", output)) == 3
@@ -179,9 +180,9 @@ def test_analysis(cluster):
 
 FURTHER_STUDIES = {
     "private": {"privacy": {"epsilon": 8.0, **SUM}, "task": table_task(held_out=0.6)},
-    "median": {"privacy": {}, "delivery": NO_DELAY, "aggregation": {"strategy": "median"}},
+    "median": {"privacy": SEALED, "delivery": NO_DELAY, "aggregation": {"strategy": "median"}},
     "capped": {"aggregation": {"strategy": "fedadam", "most_samples": 260}},
-    "rejected": {"privacy": TRUSTED, "delivery": NO_DELAY, "aggregation": {"most_samples": 325}},
+    "rejected": {"privacy": SEALED | TRUSTED, "delivery": NO_DELAY, "aggregation": {"most_samples": 325}},
     "validating": {"privacy": SHARED | TRUSTED, "rounds": {"validation_only": ["node1"]}},
     "two-sites": {"privacy": {"sites": ["node0", "node2"], **SUM, **TRUSTED}},
     "patience": {"training": {"learning_rate": 0.1}, "rounds": {"last": 20, "patience": 1}},
@@ -199,7 +200,7 @@ def test_rollback_discards_the_compression_error(cluster):
     compare(
         cluster,
         "rollback",
-        privacy={},
+        privacy=SEALED,
         delivery={"compression": "int8", **NO_DELAY},
         task=plugin_task(bad_round=2),
         training={"learning_rate": 0.02},

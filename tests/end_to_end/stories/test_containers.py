@@ -127,6 +127,7 @@ name = "{study}"
 task.name = "ann"
 task.data = "digits"
 rounds.last = 1
+privacy.exchange = "sealed"
 privacy.trusted_sites = true
 END
 p2pfl-node study start {study}.toml --wait

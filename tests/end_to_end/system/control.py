@@ -33,6 +33,9 @@ deadline_s = 30.0
 
 [delivery]
 window_s = 0.5
+
+[privacy]
+exchange = "sealed"
 """
 
 

@@ -17,7 +17,7 @@ cat >/root/digits.toml <<END
 name = "digits"
 task = { name = "ann", data = "digits" }
 rounds = { interval_s = 1.0 }
-privacy = { trusted_sites = true }
+privacy = { exchange = "sealed", trusted_sites = true }
 END
 p2pfl-node study start /root/digits.toml
 """

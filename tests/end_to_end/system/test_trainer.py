@@ -28,6 +28,7 @@ DATA = f"{TRAINER_STATE}/loans.csv"
 TASK_ERROR = "injected task failure"
 STUDY = """
 name = "tabular"
+privacy.exchange = "sealed"
 privacy.trusted_sites = true
 
 [rounds]

@@ -125,6 +125,8 @@ quorum = 3
 strategy = "median"
 [delivery]
 compression = "int8"
+[privacy]
+exchange = "sealed"
 """,
 )
 
