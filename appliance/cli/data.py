@@ -10,6 +10,7 @@ from appliance.cli.data_list import list_datasets
 from appliance.cli.data_publish import publish, withdraw
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.job_terminal import run_job
+from appliance.cli.shared.model_options import choose_study, study_option
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.common.errors import OperatorError
@@ -118,7 +119,7 @@ def _select_table(config: Config, file: Path, name: str | None) -> Data:
     examples={"Show the statistics of the columns that the study risk uses": "p2pfl-node data statistics --study risk"},
 )
 @config_option
-@click.option("--study", help="The name of the study.  [default: the last to train or evaluate]")
+@study_option
 def statistics(file: Path, study: str | None) -> None:
     """Show statistics of the numeric columns, pooled across all sites.
 
@@ -126,7 +127,7 @@ def statistics(file: Path, study: str | None) -> None:
     reports a sum of fewer than 10 values.
     """
     api = NodeApi(load(file).state)
-    lineage = api.lineage(study)
+    lineage = api.lineage(choose_study(api, study))
     if not lineage:
         raise OperatorError("there is no model yet", remedy="see p2pfl-node study list")
 

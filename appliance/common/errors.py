@@ -22,6 +22,8 @@ TRAINING_DIVERGED = "diverged"
 TABLE_TOO_LARGE_KIND = "table-too-large"
 ROUND_IS_OPEN = "round-open"
 """Another study's round is open, so the request may be repeated."""
+SEVERAL_STUDIES = "several-studies"
+"""A command names no study, and the cluster has several that it could mean."""
 
 ERROR_HEADER = "P2pfl-Error"
 """The HTTP header with an error's fields. The response's body has the message."""

@@ -16,7 +16,7 @@ from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.model_options import (
     VERSION,
     check_overwrite,
-    model_api,
+    choose_study,
     study_option,
     warn_of_restarted_selection,
 )
@@ -137,7 +137,8 @@ def export(
     output = _Output.for_format(out, form, overwrite=force)
     check_overwrite(*output.model_files, output.metadata_file, force=force)
 
-    api = model_api(config, study)
+    api = NodeApi(config.state)
+    study = choose_study(api, study)
     entry = api.lineage_entry(version, study)
     details = api.study(entry.study, archived=True)
     script_model = None

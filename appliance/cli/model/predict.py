@@ -17,7 +17,7 @@ from appliance.cli.shared.label_options import LabelOptions, label_options
 from appliance.cli.shared.model_options import (
     VERSION,
     check_overwrite,
-    model_api,
+    choose_study,
     study_option,
     warn_of_restarted_selection,
 )
@@ -34,6 +34,7 @@ from appliance.jobs.model.predict_job import Predictions, PredictJob
 from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.site.work_orders import origins_at
@@ -112,7 +113,8 @@ def predict(
         check_target(table, out)
 
     config = load(file)
-    api = model_api(config, study)
+    api = NodeApi(config.state)
+    study = choose_study(api, study)
     entry = api.lineage_entry(version, study)
     details = api.study(entry.study, archived=True)
     task = details.study.task

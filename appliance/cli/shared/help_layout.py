@@ -1,6 +1,7 @@
 """Click commands whose help has examples, and lists options or subcommands in sections."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -33,6 +34,16 @@ class Command(click.Command):
         super().__init__(*args, **kwargs)
         self.examples = examples or {}
         self.sections = sections
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Reject a repeated option that takes one value. Click would silently use the last one."""
+        if not ctx.resilient_parsing:
+            _, _, given = self.make_parser(ctx).parse_args(list(args))
+            for option, count in Counter(given).items():
+                if count > 1 and _takes_one_value(option):
+                    name = max(option.opts, key=len)
+                    raise click.BadOptionUsage(name, f"{name} takes one value, but is given {count} times", ctx)
+        return super().parse_args(ctx, args)
 
     def example_lines(self) -> Iterator[str]:
         """Yield the examples as the lines of a shell script."""
@@ -111,6 +122,12 @@ class Group(Command, click.Group):
 
     def _remainder_title(self) -> str:
         return "Other commands" if self.sections else "Commands"
+
+
+def _takes_one_value(parameter: click.Parameter) -> bool:
+    if not isinstance(parameter, click.Option):
+        return False
+    return not (parameter.multiple or parameter.count or parameter.is_flag)
 
 
 def _wrap_command_line(command_line: str) -> Iterator[str]:

@@ -1,16 +1,15 @@
 """Options and helpers that the ``model`` commands share."""
 
 import textwrap
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
-from appliance.common.errors import OperatorError
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import SEVERAL_STUDIES, OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import Config
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VERSION_ALIASES, require_training
 from appliance.sdk.views.studies import StudyView
@@ -29,42 +28,33 @@ class _VersionType(click.IntRange):
 
 
 VERSION = _VersionType(min=0, max=2**62 - 1)
-study_option = click.option("--study", help="The name of the study.  [default: the last to train or evaluate]")
+study_option = click.option("--study", help="The name of the study. It is required if the cluster has several.")
 
 
-def model_api(config: Config, study: StudyName | None) -> NodeApi:
-    """Return the node's API for a command that needs a model.
+def choose_study(api: NodeApi, study: StudyName | None) -> StudyName | None:
+    """Return the named study, or else the only one with models; None if the cluster has no study.
 
-    Raises OperatorError if the named study is an analysis or, if ``study`` is None, all studies are analyses.
+    A trial study counts only while there is no other. Raises OperatorError if the study is an analysis, or if several
+    could be meant.
     """
-    api = NodeApi(config.state)
     if study is None:
-        views = [details.view for details in api.studies(archived=False)]
+        known = api.studies(archived=False)
     else:
-        views = [details.view for details in api.studies(archived=True, name=study)]
+        known = api.studies(archived=True, name=study)
 
-    if views and all(view.is_analysis for view in views):
-        require_training(views[-1])
-    if study is None:
-        _warn_of_turns(views)
-    return api
+    trainings = [details for details in known if not details.view.is_analysis]
+    if known and not trainings:
+        require_training(known[-1].view)
+    if study is not None:
+        return study
 
-
-def _warn_of_turns(views: Sequence[StudyView]) -> None:
-    """Warn if a study is training, and another one has trained since it started."""
-    trainings = [view for view in views if not view.is_analysis and not view.is_preempted]
-    committed_s = {view.name: view.model.committed_s for view in trainings if view.model is not None}
-    for view in views:
-        if not view.is_due or view.name not in committed_s:
-            continue
-        others = [name for name, age_s in committed_s.items() if name != view.name and age_s < view.age_s]
-        if others:
-            text = (
-                f"Warning: the default study is the one that has trained last, and {view.name} has taken turns with "
-                "others. Choose one with --study."
-            )
-            click.echo(textwrap.fill(text, width=80), err=True)
-            return
+    candidates = [details for details in trainings if not details.study.is_trial] or trainings
+    names = [details.view.name for details in candidates]
+    if len(names) > 1:
+        raise OperatorError(
+            f"the cluster has the studies {format_names(names)}", kind=SEVERAL_STUDIES, remedy="name one with --study"
+        )
+    return names[0] if names else None
 
 
 def warn_of_restarted_selection(requested: Version | str, view: StudyView) -> None:
