@@ -18,6 +18,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 # Within these limits, weighted squares keep all their digits in a sum.
 MIN_MAGNITUDE = 1e-20
 MAX_MAGNITUDE = 1e20
+_CORRECT_OR_EXCLUDE = "Correct this site's table, or exclude such rows with task.options.where"
 _MAX_COUNT = 2**53
 
 Mask = NDArray[np.bool_]
@@ -197,17 +198,38 @@ def _validate_derived(columns: Columns, names: Iterable[str]) -> None:
         _reject_rows(columns, derived.of, is_undefined, f"{name} is {derived.describe()}, which is undefined there")
 
 
-def _reject_rows(columns: Columns, column: str, is_invalid: Mask, problem: str) -> None:
+def _reject_rows(
+    columns: Columns, column: str, is_invalid: Mask, problem: str, remedy: str = _CORRECT_OR_EXCLUDE
+) -> None:
     """Raise OperatorError if any row is invalid. The message has the column's value in the first invalid row."""
     if not is_invalid.any():
         return
 
     invalid_values = columns[column][is_invalid]
-    message = (
-        f"{column} is {invalid_values[0]:g} in a row ({len(invalid_values):,} in all), but "
-        f"{problem}. Correct this site's table, or exclude such rows with task.options.where"
-    )
+    message = f"{column} is {invalid_values[0]:g} in a row ({len(invalid_values):,} in all), but {problem}. {remedy}"
     raise OperatorError(escape_unprintable(message))
+
+
+def _validate_poisson_outcome(columns: Columns, analysis: Poisson) -> None:
+    """No remedy excludes rows, because a selection by the outcome biases the estimates."""
+    counts = np.nan_to_num(columns[analysis.outcome])
+    _reject_rows(
+        columns,
+        analysis.outcome,
+        (counts < 0) | (counts > _MAX_COUNT),
+        problem=f"a Poisson outcome is a number from 0 to {_MAX_COUNT:.0e}",
+        remedy="Correct this site's table, or use a linear regression",
+    )
+
+    # The estimates need only the right mean (Gourieroux, Monfort and Trognon 1984); the usual errors need counts.
+    if not analysis.is_robust:
+        _reject_rows(
+            columns,
+            analysis.outcome,
+            counts != np.floor(counts),
+            problem="the usual standard errors of a Poisson model need whole numbers",
+            remedy="Set robust = true in this analysis, which allows fractions",
+        )
 
 
 def _validate_values(columns: Columns, analysis: Method) -> None:
@@ -225,10 +247,6 @@ def _validate_values(columns: Columns, analysis: Method) -> None:
         _reject_rows(columns, analysis.weights, columns[analysis.weights] <= 0, "a weight must be above 0")
 
     if isinstance(analysis, Poisson):
-        counts = np.nan_to_num(columns[analysis.outcome])
-        is_out_of_range = (counts < 0) | (counts > _MAX_COUNT)
-        is_fractional = counts != np.floor(counts)
-        problem = f"a Poisson outcome is a whole number from 0 to {_MAX_COUNT:.0e}"
-        _reject_rows(columns, analysis.outcome, is_out_of_range | is_fractional, problem)
+        _validate_poisson_outcome(columns, analysis)
         if analysis.exposure:
             _reject_rows(columns, analysis.exposure, columns[analysis.exposure] <= 0, "an exposure must be above 0")

@@ -112,7 +112,7 @@ def poisson(design: Floats, outcome: Floats, weights: Floats, offset: Floats, by
     total_weights = np.bincount(indices, weights)
     weighted_counts = zip(distinct_counts.tolist(), total_weights.tolist(), strict=True)
     saturated = math.fsum(_saturated_poisson(count) * weight for count, weight in weighted_counts)
-    log_outcome = np.log(np.maximum(outcome, 1))
+    log_outcome = np.log(np.where(outcome > 0, outcome, 1))
 
     def evaluate(coefficients: Floats) -> Evaluation:
         predictor = design @ coefficients + offset
@@ -147,7 +147,7 @@ def _saturated_poisson(count: float) -> float:
     """Return the log-likelihood of a count under a Poisson distribution whose mean is that count."""
     if count > 1000:  # Stirling's series
         return -math.log(2 * math.pi * count) / 2 - 1 / (12 * count)
-    return count * math.log(max(count, 1)) - count - math.lgamma(count + 1)
+    return count * math.log(count or 1) - count - math.lgamma(count + 1)
 
 
 def poisson_approximation(

@@ -143,3 +143,24 @@ def test_undefined_derived_value_is_an_error_even_if_where_would_drop_it():
 def test_invalid_derived_column_is_named(derived, key):
     with pytest.raises(OperatorError, match=rf"derived\.d\.{key}"):
         parse_options(COLUMNS | {"derived": {"d": derived}, "analyses": [CURVES]})
+
+
+@pytest.mark.parametrize("by_site", [False, True])
+@pytest.mark.parametrize("divisor", [0.3, 7, 10_000])
+def test_robust_poisson_regression_of_fractions_equals_statsmodels(divisor, by_site):
+    name = OUTCOMES["poisson"]["outcome"]
+    frame = PATIENTS.assign(**{name: PATIENTS[name] / divisor})
+    outcome = analyze(frame, model("poisson", robust=True, by_site=by_site), **COLUMNS)
+
+    design = pd.get_dummies(frame.site if by_site else frame.site * 0, dtype=float).join(frame[TERMS])
+    fit = sm.GLM(frame[name], design.to_numpy(), FAMILIES["poisson"]).fit(tol=1e-14, cov_type="HC0")
+    assert_allclose(estimates(outcome, "poisson"), np.array([fit.params, fit.bse])[:, by_site - 4 :], rtol=1e-6)
+
+
+@pytest.mark.parametrize(("value", "advice"), [(0.5, "robust = true"), (-1, "linear")])
+def test_invalid_poisson_outcome_is_not_advised_to_be_excluded(value, advice):
+    name = OUTCOMES["poisson"]["outcome"]
+    frame = PATIENTS.assign(**{name: PATIENTS[name].where(PATIENTS.index > 0, value)})
+    with pytest.raises(OperatorError, match=advice) as caught:
+        analyze(frame, model("poisson"), **COLUMNS)
+    assert "task.options.where" not in str(caught.value)
