@@ -15,6 +15,7 @@ from appliance.drafting.cohort import Cohort
 from appliance.drafting.columns import Column, Kind
 from appliance.drafting.described_sites import DescribedSites
 from appliance.protocol.data_descriptions import DescribedColumn
+from appliance.protocol.expectations import DATE_UNIT
 from appliance.tables.value_matching import ABSENCE_WORDS, is_missing, listed_keys, normalize_value
 
 _KINDS = {
@@ -197,6 +198,8 @@ class PooledColumns:
         for name in dict.fromkeys(numbers):
             versions = self.find(name).versions
             units = {site: set(version.units) for site, version in versions.items() if version.units}
+            if not units and self.find(name).kinds == {Kind.DATE}:
+                expect[name] = {"unit": DATE_UNIT}
             if not units:
                 continue
 

@@ -9,6 +9,8 @@ from msgspec import UNSET, Meta, UnsetType, field
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Section
 
+DATE_UNIT = "date"
+"""The unit of a column of dates, which are read as days since 1970. A site with bare numbers must convert them."""
 RANGE_RISK = (
     "If two studies accept slightly different ranges of a column (expect), comparing them reveals the values that "
     "only one of them accepts."
@@ -27,6 +29,10 @@ class Expectation(Section, frozen=True):
         return self.low is not UNSET or self.high is not UNSET
 
     @property
+    def is_date(self) -> bool:
+        return self.unit == DATE_UNIT
+
+    @property
     def limits(self) -> tuple[float, float]:
         """The lower and the upper bound; infinite if unset."""
         low = -math.inf if self.low is UNSET else self.low
@@ -36,7 +42,9 @@ class Expectation(Section, frozen=True):
     def describe(self) -> str:
         """Return a text such as "in kg from 25 to 300"."""
         parts = []
-        if self.unit:
+        if self.is_date:
+            parts.append("as a date")
+        elif self.unit:
             parts.append(f"in {escape_unprintable(self.unit)}")
         if self.low is not UNSET:
             parts.append(f"from {self.low:.12g}")
@@ -44,6 +52,11 @@ class Expectation(Section, frozen=True):
             preposition = "up to" if self.low is UNSET else "to"
             parts.append(f"{preposition} {self.high:.12g}")
         return " ".join(parts)
+
+
+def has_range(expect: Mapping[str, Mapping[str, object]]) -> bool:
+    """Return whether the key ``expect`` of a valid study, as it is written, bounds any column."""
+    return any("from" in entry or "to" in entry for entry in expect.values())
 
 
 def describe_expectations(expectations: Mapping[str, Expectation]) -> str:

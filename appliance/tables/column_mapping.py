@@ -101,7 +101,7 @@ class ColumnMapping:
             line = f"{escape_unprintable(column)}: expected {expectation.describe()}"
             if conversion := self.conversion(column):
                 line += f"; read as {conversion.describe()}"
-            elif expectation.unit:
+            elif expectation.unit and not expectation.is_date:
                 line += "; not converted"
             yield line
 

@@ -15,6 +15,7 @@ class ColumnSummary:
         distinct: the number of distinct values.
         minimum, mean, maximum: set for a numeric column only.
         is_days: whether the numbers stand for dates or durations.
+        is_dates: whether they stand for dates.
         values: the numbers that are not missing, in the order of the rows.
     """
 
@@ -24,4 +25,5 @@ class ColumnSummary:
     mean: float | None = None
     maximum: float | None = None
     is_days: bool = False
+    is_dates: bool = False
     values: NDArray[np.float64] = field(default_factory=lambda: np.empty(0), compare=False, repr=False)

@@ -11,10 +11,13 @@ from appliance.common.data_problems import DataError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.toml_text import format_key
-from appliance.protocol.expectations import Expectation
+from appliance.protocol.expectations import DATE_UNIT, Expectation
 from appliance.protocol.settings import Data
 from appliance.tables.value_matching import normalize_value
 
+_EXCEL_OFFSET = -25569
+"""Excel's serial number of 1970-01-01, negated. It holds for dates from March 1900."""
+_SAS_OFFSET = -3653
 _SIGNIFICANT_DIGITS = 12
 _MAX_EXACT_POWER = 22
 """float64 holds the powers of ten exactly up to this exponent."""
@@ -74,6 +77,25 @@ def choose_conversion(column: str, expectation: Expectation, by_unit: Mapping[st
         f"data, set {format_key('scale', column, unit)} to the factor, or to 1 if the file has that unit"
     )
     raise DataError(escape_unprintable(message))
+
+
+def find_date_error(column: str, example: float, *, is_days: bool, is_converted: bool) -> str:
+    """Return why a column that the study takes as dates can't be read, to follow its name; otherwise "".
+
+    A bare number does not show from which day it counts, so the site must declare that.
+    """
+    scale = format_key("scale", column, DATE_UNIT)
+    offset = format_key("offset", column, DATE_UNIT)
+    if is_days and is_converted:
+        return f"holds dates, but node.toml converts it as numbers; remove {scale} and {offset}"
+    if is_days or is_converted:
+        return ""
+
+    return (
+        f"has numbers such as {example:.10g}, but the study takes it as dates. Export it like 2024-03-17, or in "
+        f"node.toml, under this data, set {scale} = 1 and {offset} = {_EXCEL_OFFSET} for Excel's serial dates "
+        f'({_SAS_OFFSET} for SAS or Stata, 0 for R). For dates such as 20240317, set date_format = "%Y%m%d"'
+    )
 
 
 def apply_range(values: NDArray[Any], expectation: Expectation, *, hides_few: bool) -> tuple[NDArray[Any], str]:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.small_counts import MIN_SHARED_SAMPLES, MIN_VALIDATION_SAMPLES
-from appliance.protocol.expectations import RANGE_RISK
+from appliance.protocol.expectations import RANGE_RISK, has_range
 from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
@@ -40,7 +40,7 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
                 "after can reveal the changed rows."
             )
         yield "If no other site evaluates the model, the overall metrics are this site's own."
-        if study.task.is_built_in and study.task.options.get("expect"):
+        if study.task.is_built_in and has_range(study.task.options.get("expect") or {}):
             yield RANGE_RISK
     if study.rounds.uses_unseen_rows:
         yield "Comparing two evaluations of one model can reveal the rows that only one of them uses."
