@@ -1,5 +1,6 @@
 """Parses TOML files into typed values. Errors are one sentence that names the key and the allowed values."""
 
+import io
 import re
 import tomllib
 from pathlib import Path
@@ -14,6 +15,8 @@ from appliance.system.socket_auth import permission_hint
 
 T = TypeVar("T")
 
+MAX_FILE_BYTES = 16 * 2**20
+"""Far more than any study or configuration has."""
 _STRING_OR_COMMENT = r"""\"(\\.|[^"\\\n])*"|'[^'\n]*'|#.*"""
 
 
@@ -23,11 +26,17 @@ def read_config_text(path: Path, hint: str = "") -> str:
     ``hint`` is appended to the message if the file is missing.
     """
     try:
-        return path.read_text(encoding="utf-8-sig")
+        with path.open("rb") as file:  # a pipe has no size
+            content = file.read(MAX_FILE_BYTES + 1)
     except PermissionError:
         raise ConfigurationError(f"{path}: permission denied: {permission_hint(path.parent)}") from None
     except OSError as error:
         raise ConfigurationError(f"{path}: can't be read ({error.strerror}){hint}") from None
+
+    if len(content) > MAX_FILE_BYTES:
+        raise ConfigurationError(f"{path}: exceeds {MAX_FILE_BYTES // 2**20} MiB, so it is no study or configuration")
+    try:
+        return io.TextIOWrapper(io.BytesIO(content), encoding="utf-8-sig").read()  # with universal newlines
     except UnicodeDecodeError:
         raise ConfigurationError(f"{path}: is not UTF-8 text") from None
 

@@ -6,6 +6,8 @@ import pwd
 import re
 import shutil
 import subprocess
+import zipfile
+import zlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,6 +33,7 @@ _NO_CAUSE = re.compile(
     r"|The conflict is|To fix this|[12]\. |ResolutionImpossible"  # advice for a project's author
 )
 _REJECTION = re.compile(r"Requested .* has ((?:invalid metadata|inconsistent \w+): .*(?:\n    .*)?)")
+_TRACEBACK = "Traceback (most recent call last):"
 _WHEELS_REMEDY = (
     "Only wheels count. If the index has only a package's source, build it on another machine with "
     "pip wheel -w DIR PACKAGE..., which runs its code, and pass --wheels DIR"
@@ -241,9 +244,19 @@ class Pip:
             os.close(write_fd)
 
         if result.returncode != 0:
-            output = result.stdout + result.stderr
-            raise PipError(failure, output.decode(errors="replace"))
+            output = (result.stdout + result.stderr).decode(errors="replace")
+            self._reject_damaged_wheel(output)
+            raise PipError(failure, output)
         return result.stdout
+
+    def _reject_damaged_wheel(self, output: str) -> None:
+        """Name the wheel on which pip has crashed. Its traceback names only a file inside it."""
+        if _TRACEBACK not in output or self._source.wheels is None:
+            return
+
+        for wheel in sorted(self._source.wheels.glob("*.whl")):
+            if wheel.name in output and not _is_intact(wheel):
+                raise OperatorError(f"{wheel} is damaged ({_summarize(output)})", remedy="download it again")
 
 
 def _read_candidate(candidate: _Candidate) -> InstalledPackage:
@@ -269,10 +282,28 @@ def _shorten(line: str) -> str:
 def _summarize(output: str) -> str:
     """Return the last lines that pip has printed about a failure, as one line and without passwords."""
     text = _URL_SECRETS.sub("", output)
+    if _TRACEBACK in text:
+        return _summarize_crash(text)
+
     lines = [line.strip().removeprefix("ERROR: ") for line in text.splitlines()]
     causes = [_shorten(line) for line in lines if line and not _NO_CAUSE.match(line)]
     summary = "; ".join(causes[-_MAX_ERROR_LINES:])
     return summary.replace("The user requested (constraint)", "this site keeps its own")
+
+
+def _summarize_crash(text: str) -> str:
+    """Return the exception of the last traceback."""
+    _, _, traceback = text.rpartition(_TRACEBACK)
+    unindented = [line for line in traceback.splitlines() if line and not line[0].isspace()]
+    return _shorten(unindented[0]) if unindented else "it has crashed"
+
+
+def _is_intact(wheel: Path) -> bool:
+    try:
+        with zipfile.ZipFile(wheel) as archive:
+            return archive.testzip() is None
+    except (zipfile.BadZipFile, zlib.error, EOFError):
+        return False
 
 
 def find_rejection(output: str) -> str:

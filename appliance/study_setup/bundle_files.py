@@ -25,6 +25,8 @@ CODE_SUFFIXES = (".py", ".toml", ".yaml", ".yml")
 """Other files, such as .csv, .json and .txt, are often data."""
 _FOREIGN_DIRECTORY_MARKERS = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml", "ca.key", "ca/ca.key")
 """The entries that mark a directory as another bundle, a Python environment, a node, a CA or a cluster."""
+MAX_DEPTH = 100
+"""Of directories. Far deeper ones would exhaust Python's stack."""
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\[rn])+[A-Za-z0-9+/]{40}")
 """In JSON and in Python, the line break is escaped."""
 
@@ -99,6 +101,12 @@ def _walk(
     root: Path, prefix: str, include: Collection[str], excluded: Collection[str], omitted: list[str]
 ) -> Iterator[str]:
     """Yield the files below ``root / prefix``, relative to ``root``. Append the skipped directories to ``omitted``."""
+    if prefix.count("/") > MAX_DEPTH:
+        top, _, _ = prefix.partition("/")
+        raise OperatorError(
+            f"{root / top} has directories that are nested more than {MAX_DEPTH} deep",
+            remedy="move it out of the code's directory",
+        )
     with state_errors("read", root / prefix):
         paths = sorted((root / prefix).iterdir())
 

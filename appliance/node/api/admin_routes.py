@@ -246,7 +246,7 @@ def _parse_request(content: bytes, node: NodeBackend) -> Request:
     """Parse an operator's request. Members exchange only version numbers, so ``best`` and ``latest`` are resolved."""
     try:
         rollback = msgspec.json.decode(content, type=_RollBackToAlias)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         request: Request = _parse_body(content, Request, "a request")
         return request
 
@@ -325,6 +325,8 @@ def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
         return msgspec.json.decode(content, type=expected_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise _bad_request(f"not {expected}: {error}") from None
+    except RecursionError:
+        raise _bad_request(f"not {expected}: arrays or objects are nested too deeply") from None
 
 
 def _bad_request(cause: str) -> web.HTTPBadRequest:

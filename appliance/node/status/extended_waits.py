@@ -25,14 +25,13 @@ def extended_wait_view(core: NodeCore, state: StudyState) -> ExtendedWaitView | 
 
     left_s = extension.left_s(study, round_) + study.rounds.deadline_s
     names = [site if percent is None else f"{site} ({percent} %)" for site, percent in extension.sites.items()]
-    text = (
-        f"The round has waited {format_duration(waited_s)} for {format_names(names)}, "
-        f"and waits at most {format_duration(left_s)} more."
-    )
+    waited = f"The round has waited {format_duration(waited_s)} for {format_names(names)}"
+    text = f"{waited}, and waits at most {format_duration(left_s)} more."
     command = f"p2pfl-node study end-wait {study.name}"
     advice = f"To end the wait: {command}"
     if core.needs_advancing_sites(announcement):
-        text += f" It can't close without {format_names(extension.sites)}."
+        # Such a round is opened again at its deadline, so the wait has no bound.
+        text = f"{waited}. It can't close without {format_names(extension.sites)}."
         command = pause_command([study.name])
         advice = f"To let other studies train: {command}"
         controlling_sites = state.controlling_sites(core.aggregator.membership.sites)

@@ -231,3 +231,17 @@ async def test_round_of_three_hours_passes_with_the_default_timers(tmp_path, pri
         assert all(not node.status().problems for node in cluster.up.values())
         model = await trained_model(cluster, 120)
         assert (model.updates, model.term) == (4, term)
+
+
+@on_virtual_time
+async def test_extended_round_shows_no_estimate_and_no_bound_that_it_may_exceed(tmp_path):
+    async with sites(tmp_path) as cluster:
+        rounds = {"deadline_s": DEADLINE_S, "max_training_s": 300.0, "interval_s": 20.0, "quorum": 4}
+        await start(cluster, "node0", study("patient", "toy", last=5, privacy=SUM, **rounds))
+        await trained_model(cluster, 30)
+        slow_down_training(cluster, SLOW, 200)
+        await cluster.until(lambda: wait_at(cluster, "node0"))
+
+        view = next(view for view in cluster["node0"].status().studies if view.name == "patient")
+        assert view.left_s is None
+        assert "at most" not in view.extended_wait.text

@@ -7,7 +7,7 @@ from appliance.consent.approvals import Approvals
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
-from appliance.study_setup.bundle_files import collect_files, read_bundle, write_bundle
+from appliance.study_setup.bundle_files import MAX_DEPTH, collect_files, read_bundle, write_bundle
 
 CODE = ["conf/base.yaml", "pkg/task.py", "pyproject.toml"]
 OTHERS = ["rows.csv", "labels.json", "notes.txt", ".env", ".secrets/key.py", "pkg/__pycache__/task.py"]
@@ -69,3 +69,9 @@ def test_accept_all_covers_a_bundle_only_with_accept_code(tmp_path):
     approvals.require(study)
     with pytest.raises(OperatorError):
         approvals.require(Study("a", task=TaskSettings("a:b", bundle=Bundle({"a.py": "#"}).digest)))
+
+
+def test_directories_that_are_nested_too_deeply_are_rejected(tmp_path):
+    tmp_path.joinpath(*"d" * (MAX_DEPTH + 1)).mkdir(parents=True)
+    with pytest.raises(OperatorError):
+        collect_files(tmp_path, include=(), skip=tmp_path / "s.toml")

@@ -180,6 +180,13 @@ async def test_post_studies_validates_study_and_uses_uploaded_initial_model(
     assert len(node.started) == 3
 
 
+@pytest.mark.parametrize("path", ["/v1/studies", "/v1/proposals", "/v1/requests"])
+async def test_deeply_nested_body_gives_400(api, path):
+    body = '{"name": "loans", "task": {"options": {"a": ' + "[" * 2500 + "]" * 2500 + "}}}"
+    async with api.post(path, data=body) as response:
+        assert response.status == 400
+
+
 @pytest.mark.parametrize(("given", "stored"), [({}, {"calibrate": True}), ({"calibrate": "unset"}, {})])
 async def test_posted_study_gets_the_defaults_of_a_study_file(api, node, given, stored):
     task = {"name": "tabular", "data": "loans", "options": {"label": "amount", **given}}
