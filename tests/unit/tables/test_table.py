@@ -200,7 +200,7 @@ def test_summary_describes_each_column(tmp_path: Path) -> None:
         ColumnSummary(1, 3, 1.5, 2.0, 2.5),
         ColumnSummary(1, 3),
         ColumnSummary(4, 0),
-        ColumnSummary(2, 1, 20484, 20484, 20484, is_days=True),
+        ColumnSummary(2, 1, 20484, 20484, 20484, is_days=True, is_dates=True),
     ]
 
 
