@@ -64,7 +64,7 @@ def _authorize_user(uid: int, socket_path: Path) -> None:
     as_member = replace(user, gids=user.gids | {info.st_gid})
     if not may_write(as_member, socket_path):
         owner = _describe_user(info.st_uid)
-        remedy = f"connect as {owner}; you would need the group {group}, and access to the node's state directory"
+        remedy = f"connect as {owner}, because not even the group {group} may reach the node's socket"
 
     cause = f"permission denied: {_describe_user(uid)} may not use this node"
     raise OperatorError(cause, kind=PERMISSION_DENIED, remedy=remedy)

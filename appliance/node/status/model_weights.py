@@ -49,9 +49,14 @@ def _find_contributions(state: StudyState, version: Version) -> _Contributions:
     samples: dict[NodeName, int] = {}
     shares: defaultdict[NodeName, float] = defaultdict(float)
     for rounds in groups:
-        reports = state.study.of_training_sites(_round_reports(state, rounds[0]))
+        model = rounds[0]
+        all_reports = _round_reports(state, model)
+        reports = state.study.of_training_sites(all_reports)
         weights = site_weights(reports, state.study.aggregation)
         total_weight = sum(weights.values())
+        if len(all_reports) < model.updates:  # a site has left since, and its weight is not the others'
+            total_weight = max(total_weight, model.samples)
+
         for site, report in reports.items():
             samples.setdefault(site, report.samples)
             shares[site] += len(rounds) / round_count * weights[site] / total_weight

@@ -100,6 +100,7 @@ async def test_class_of_few_persons_counts_in_the_total_but_is_in_no_figure_of_i
         await cluster.until(lambda: is_finished(cluster, "s"))
         await cluster.run(2)
         summary = cluster["node1"].summary("s")
+        assert cluster["node1"].status().judged.coverage == "all"
 
     assert events - 2 * PERSONS >= 10, "the rows would pass for persons"
     assert (summary.groups[-1].rows, summary.groups[-1].events) == (rows, events)
@@ -122,6 +123,7 @@ async def test_figures_of_one_site_need_ten_persons_in_each_class(tmp_path, pers
         await cluster.until(lambda: is_finished(cluster, "s"))
         await cluster.run(2)
         (total,) = cluster["node1"].summary("s").groups
+        assert cluster["node1"].status().judged.coverage == "one"
 
     assert total.rows == 1024, "the count is rounded, as in any sum without site metrics"
     assert total.is_withheld == is_withheld

@@ -66,14 +66,14 @@ function wideBinsNote(namedResults) {
   if (names.length === 0) return null;
 
   return note(
-    `No plot: ${listed(names)}. Each bin must hide single persons, which leaves too few bins here. They mix low and `,
-    "high predictions, whose errors cancel out, so even a poorly calibrated model could lie on the diagonal.",
+    `${listed(names)}: there is no plot, because the minimum counts leave too few bins. These mix low and high `,
+    "predictions, whose errors can cancel out, so even a poorly calibrated model could lie on the diagonal.",
   );
 }
 
 /** Draw the results, which are pairs of a name and a `Performance`, and name those that have no plot. */
 function plotsWithNote(namedResults, kind) {
-  return [wideBinsNote(namedResults), plotGrid(namedResults.filter(hasPlot), kind)];
+  return [plotGrid(namedResults.filter(hasPlot), kind), wideBinsNote(namedResults)];
 }
 
 function plotGrid(namedResults, kind) {
