@@ -121,7 +121,7 @@ def test_kills_of_the_script_the_trainer_and_the_node_leave_the_model_unchanged(
     run = Run(cluster, "killed", held=[3, 4, 5])
     pid = run.wait_in(3)
     until(lambda: "personal epochs" in run.notes(), "the status names them")
-    assert "not done" in cluster.invoke("model", "export", "--own", "--out", "early").stdout
+    assert "not done" in cluster.invoke("model", "export", "--study", "killed", "--own", "--out", "early").stdout
     os.kill(pid, signal.SIGKILL)
     run.release(3)
 

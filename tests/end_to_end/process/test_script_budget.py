@@ -85,7 +85,8 @@ def test_site_with_a_budget_withholds_excessive_and_falling_epsilons(tmp_path):
 
         assert "[data.digits]" in limited.log()
         config = ["--config", str(limited.config_path)]
-        for command in (["status"], ["study", "show", name], ["study", "result", name], ["model", "list"]):
+        model_list = ["model", "list", "--study", name]
+        for command in (["status"], ["study", "show", name], ["study", "result", name], model_list):
             output = CliRunner().invoke(main, [*command, *config], catch_exceptions=False).output
             assert name in output or "0.5" in output
             assert not re.search("±|DP noise|spent", output)

@@ -187,7 +187,7 @@ def test_another_members_plugin_runs_only_with_consent_and_as_the_trainer(machin
     commands = [
         "p2pfl-node check theirs.toml",
         "p2pfl-node simulate theirs.toml --code /opt/tasks --sites 3",
-        "p2pfl-node model export latest --format torch --out theirs.pt2 --force",
+        "p2pfl-node model export latest --study theirs --format torch --out theirs.pt2 --force",
     ]
 
     for command in commands:
