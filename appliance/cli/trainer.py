@@ -33,6 +33,7 @@ from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.programs.descendants import exit_with_parent
 
 if TYPE_CHECKING:
+    from appliance.trainer.confinement.boundary import Boundary
     from appliance.trainer.process.analysis_session import AnalysisSession
     from appliance.trainer.process.dataset_watch import DatasetWatch
     from appliance.trainer.process.study_session import Session
@@ -87,6 +88,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.personal_process import PersonalProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.sandbox_report import SandboxReporter  # noqa: PLC0415 - as above
+    from appliance.trainer.process.server_app_process import ServerAppProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
 
     if parent is not None:
@@ -103,7 +105,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
             setup = dataclasses.replace(setup, output_label=config.node)
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
         task_processes = SupervisedProcess(setup), AuxiliaryProcess(setup), PersonalProcess(setup)
-        for process in (*task_processes, DryRunProcess(setup, dry_run)):
+        for process in (*task_processes, ServerAppProcess(setup), DryRunProcess(setup, dry_run)):
             processes.append(_LabelledProcess(node=config.node, process=process))
         if _is_service(directory):
             processes.append(SandboxReporter(setup.socket))
@@ -132,6 +134,8 @@ def create_setup(
         directory: the trainer's state directory.
         python: the trainer's interpreter. A task process may run in another.
     """
+    from appliance.task_types.registry import task_type  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.confinement.boundary import trainer_boundary  # noqa: PLC0415 - as above
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - imports PyTorch (slow)
 
     def replace_process(replacement: "Replacement") -> None:
@@ -143,6 +147,12 @@ def create_setup(
         present = replace(config, data=dict(settings.read()))
         return with_environment(present, study.task, python).data
 
+    def find_task_boundary(study: Study) -> "Boundary | None":
+        if study.task.is_built_in or task_type(study.task).runs_program:
+            return None
+        present = replace(config, data=dict(settings.read()))
+        return trainer_boundary(present, study, directory)
+
     return ProcessSetup(
         approvals=Approvals.of_node(file, config.studies),
         create_session=functools.partial(_create_session, file=file, config=config, folder=directory),
@@ -150,21 +160,24 @@ def create_setup(
         directory=directory,
         personalization=config.trainer.personalization,
         find_code=functools.partial(site_code_directory, config),
-        program_settings=functools.partial(_program_settings, file, config, prepared_datasets),
+        program_settings=functools.partial(_program_settings, file, config, prepared_datasets, directory),
         read_datasets=settings.read,
         prepared_datasets=prepared_datasets,
         prepared_dir=prepared_directory(config),
         replace_process=replace_process,
+        find_boundary=find_task_boundary,
     )
 
 
 def _program_settings(
-    file: Path, config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], study: Study
+    file: Path, config: Config, datasets: Callable[[Study], Mapping[DataName, Data]], directory: Path, study: Study
 ) -> "SiteSettings":
-    from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.confinement.boundary import trainer_boundary  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - as above
 
     config = replace(config, data=dict(datasets(study)))
-    return SiteSettings.of_node(config_for_study(file, config, study), study)
+    settings = SiteSettings.of_node(config_for_study(file, config, study), study)
+    return dataclasses.replace(settings, boundary=trainer_boundary(config, study, directory))
 
 
 def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
@@ -175,7 +188,7 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
     except OperatorError as error:
         return DryRunResult(state="failed", reason=str(error), problem="other")
 
-    result = check_readiness(order, file, config_for_study(file, config, order.study), folder)
+    result = check_readiness(order, file, config, folder)
     explained = _explain_sandbox(OperatorError(result.reason), config, folder)
     return replace(result, reason=str(explained))
 

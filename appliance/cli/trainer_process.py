@@ -1,4 +1,4 @@
-"""Replaces a task process with one that has a dataset's interpreter and variables from its first instruction.
+"""Replaces a task process with one that is confined, and has a dataset's interpreter and variables, from its start.
 
 The process keeps its ID, so the supervisor notices nothing.
 """
@@ -18,9 +18,13 @@ from appliance.config.config import Config
 from appliance.jobs import messages
 from appliance.protocol.settings import Data
 from appliance.system.files import state_errors
-from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
+from appliance.trainer.confinement import launch
+from appliance.trainer.confinement.boundary import Boundary, prepare_directories
+from appliance.trainer.loading.scratch_directory import package_links_path
+from appliance.trainer.privacy.ledger import record_ledger_paths
 from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.task_process import Replacement
+from appliance.trainer.programs.descendants import exit_with_parent
 from appliance.trainer.programs.environment import task_variables
 from appliance.trainer.programs.links import create_links
 
@@ -35,19 +39,23 @@ class SuccessorRequest(Struct, frozen=True):
     reloaded_at: int | None
     directory: Path
     data: Data
+    boundary: Boundary | None
     trainer_python: str
     is_auxiliary: bool
     status_fd: int
-    supervisor: int
 
 
 def replace_process(
     replacement: Replacement, *, file: Path, config: Config, settings: DataSettings, directory: Path
 ) -> NoReturn:
     """Execute ``trainer_successor`` in the dataset's interpreter. Raises OperatorError."""
-    # The default interpreter of other studies' ServerApps must stay the trainer's.
-    machine = replace(config.trainer, python=config.trainer.python or Path(sys.executable))
-    config = replace(config, data=dict(settings.read()), trainer=machine)
+    config = replace(config, data=dict(settings.read()))
+    boundary = replacement.boundary
+    if boundary is not None:
+        launch.require_confinement(boundary)
+        prepare_directories(directory, *boundary.own_directories)
+        record_ledger_paths(directory / "privacy", config.data)  # the successor can't see into other datasets
+
     status = replacement.status
     request = SuccessorRequest(
         file=file,
@@ -55,15 +63,18 @@ def replace_process(
         reloaded_at=settings.reloaded_at,
         directory=directory,
         data=replacement.data,
+        boundary=boundary,
         trainer_python=sys.executable,
         is_auxiliary=replacement.is_auxiliary,
         status_fd=status.fd,
-        supervisor=os.getppid(),
     )
 
     python = str(replacement.data.python or sys.executable)
     environment = {**os.environ, **task_variables(replacement.data, python)}
-    environment["PYTHONPATH"] = str(_link_packages(directory))
+    search_path = [str(_link_packages(directory))]
+    if not replacement.data.needs_own_process:
+        search_path += filter(None, sys.path)
+    environment["PYTHONPATH"] = os.pathsep.join(search_path)
     subject = f"data.{replacement.name}.python: {python}"
 
     with state_errors("write", Path(tempfile.gettempdir())), tempfile.TemporaryFile() as stream:
@@ -75,8 +86,12 @@ def replace_process(
         status.exit_error = OperatorError(
             f"{subject} can't import the trainer's libraries", remedy="p2pfl-node check names what it lacks"
         )
+        exit_with_parent(os.getppid())  # for this thread, which alone outlasts the exec
         try:
-            os.execve(python, [python, "-P", "-m", _SUCCESSOR, str(stream.fileno())], environment)  # noqa: S606 - the operator's own Python
+            launch.execute(boundary, [python, "-P", "-m", _SUCCESSOR, str(stream.fileno())], environment)
+        except OperatorError:
+            status.exit_error = None
+            raise
         except OSError as error:
             status.exit_error = None
             raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
@@ -84,7 +99,7 @@ def replace_process(
 
 def _link_packages(directory: Path) -> Path:
     """Return a directory with this project's packages, but not their libraries, which are compiled for this Python."""
-    links = directory / SCRATCH_DIR / "lib"
+    links = package_links_path(directory)
     with state_errors("write", links):
         links.mkdir(mode=0o700, parents=True, exist_ok=True)
 

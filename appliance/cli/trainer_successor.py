@@ -13,13 +13,11 @@ from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.export_signs import follow_writes
 from appliance.trainer.process.shared_status import SharedStatus
 from appliance.trainer.process.task_process import serve
-from appliance.trainer.programs.descendants import exit_with_parent
 
 
 def main(request_fd: int) -> NoReturn:
     with os.fdopen(request_fd, "rb") as stream:
         request: SuccessorRequest = messages.receive(stream, SuccessorRequest)
-    exit_with_parent(request.supervisor)
     config = request.config
     log_setup.configure_logging(config.node, config.logging.level)
 
@@ -31,7 +29,10 @@ def main(request_fd: int) -> NoReturn:
     settings.reloaded_at = request.reloaded_at
     follow_writes(config.data.values())
     setup = create_setup(request.file, config, settings, request.directory, request.trainer_python)
-    serve(dataclasses.replace(setup, is_auxiliary=request.is_auxiliary, started_for=request.data), status)
+    setup = dataclasses.replace(
+        setup, is_auxiliary=request.is_auxiliary, started_for=request.data, boundary=request.boundary
+    )
+    serve(setup, status)
 
 
 if __name__ == "__main__":

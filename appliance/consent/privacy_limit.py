@@ -3,6 +3,8 @@
 The budget belongs to the files. Datasets with a file in common share it, under the smallest of their limits.
 """
 
+import json
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +22,8 @@ from appliance.task_types.registry import task_type
 
 LIMIT_DELTA = 1e-5
 """The delta at which a dataset's budget is counted. A study's own delta is chosen by another member."""
+_SHARING_VARIABLE = "P2PFL_SHARED_BUDGET"
+"""Names the datasets that share a budget, for a confined process, which can't see the links in other datasets."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,12 +68,13 @@ def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_dire
         return None
 
     files = FileSet(data_paths(datasets[name]), lists_directories=lists_directories)
+    known = json.loads(os.environ.get(_SHARING_VARIABLE, "{}")).get(name, [])
     names = [name]
     for other, data in datasets.items():
         if other == name:
             continue
         other_files = FileSet(data_paths(data), lists_directories=lists_directories)
-        if files.overlaps(other_files):
+        if other in known or files.overlaps(other_files):
             names.append(other)
 
     limited = [dataset for dataset in names if dataset in limits]
@@ -77,6 +82,14 @@ def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_dire
         return None
     strictest = min(limited, key=lambda dataset: limits[dataset])
     return Budget(epsilon=limits[strictest], set_by=strictest, names=tuple(names))
+
+
+def sharing_variables(name: DataName, datasets: Mapping[DataName, Data]) -> dict[str, str]:
+    """Return the environment variables with which a confined process finds the same budget as this process."""
+    budget = find_budget(name, datasets)
+    if budget is None:
+        return {}
+    return {_SHARING_VARIABLE: json.dumps({name: budget.names})}
 
 
 def find_limited_datasets(datasets: Mapping[DataName, Data]) -> frozenset[DataName]:

@@ -49,6 +49,10 @@ class RecordingJob(Job[list[Recording]], frozen=True):
         return Code.of_study(self.study, self.bundle)
 
     @property
+    def confined_study(self) -> Study:
+        return self.study
+
+    @property
     def activity(self) -> str:
         return _ACTIVITY
 

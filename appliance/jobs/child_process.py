@@ -18,6 +18,8 @@ import appliance
 from appliance.common.errors import OperatorError
 from appliance.jobs.connection import Connection
 from appliance.protocol.settings import Data
+from appliance.trainer.confinement import launch
+from appliance.trainer.confinement.boundary import Boundary
 
 _CLONE_NEWNET = 0x40000000
 _EXIT_TIMEOUT_S = 10.0
@@ -25,12 +27,12 @@ _EXIT_TIMEOUT_S = 10.0
 
 @contextlib.contextmanager
 def child_worker(
-    site_python: str, user: pwd.struct_passwd | None = None, data: Data | None = None
+    site_python: str, user: pwd.struct_passwd | None = None, data: Data | None = None, boundary: Boundary | None = None
 ) -> Iterator[Connection]:
     """Start a worker in the interpreter ``site_python``, or in this Python if that is empty.
 
     With ``user``, the worker runs as that user, and has no network. With ``data``, it has that dataset's
-    variables, and its interpreter if it names one. Raises OperatorError.
+    variables, and its interpreter if it names one. With ``boundary``, it is confined. Raises OperatorError.
     """
     python = site_python or sys.executable
     subject = f"P2PFL_PYTHON: {python}" if site_python else python
@@ -40,8 +42,12 @@ def child_worker(
         subject = f"the dataset's python, {python},"
 
     with _product_directory() as directory:
+        search_path = [directory]
+        if python == sys.executable and user is None and not data.needs_own_process:
+            search_path += filter(None, sys.path)  # the job finds what it would find in this process
+        variables = {**(data.environment or {}), "PYTHONPATH": os.pathsep.join(search_path)}
         try:
-            process = _start(python, directory, user, data.environment or {})
+            process = _start(python, user, variables, boundary)
         except OSError as error:
             raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
         except subprocess.SubprocessError:
@@ -75,7 +81,7 @@ def _product_directory() -> Iterator[str]:
 
 
 def _start(
-    python: str, product: str, user: pwd.struct_passwd | None, variables: dict[str, str]
+    python: str, user: pwd.struct_passwd | None, variables: dict[str, str], boundary: Boundary | None
 ) -> subprocess.Popen[bytes]:
     environment = dict(os.environ)
     prepare = None
@@ -86,14 +92,16 @@ def _start(
         libc = ctypes.CDLL(None)
         prepare = functools.partial(_drop_privileges, user, groups, libc)
 
-    return subprocess.Popen(  # noqa: S603 - the operator's own Python
+    return launch.spawn(
+        boundary,
         [python, "-P", "-m", "appliance.jobs.worker"],
-        env={**environment, **variables, "PYTHONPATH": product},
+        {**environment, **variables},
+        user,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         start_new_session=True,  # without the caller's terminal
-        preexec_fn=prepare,  # noqa: PLW1509 - the progress bar's thread starts later
+        preexec_fn=prepare,  # the progress bar's thread starts later
     )
 
 

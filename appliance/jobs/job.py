@@ -152,6 +152,21 @@ class Job(Struct, Generic[Result], frozen=True):
         return None
 
     @property
+    def confined_study(self) -> Study | None:
+        """The study whose dataset the job's code may open; None if it may open no dataset."""
+        return None
+
+    @property
+    def is_simulation(self) -> bool:
+        """Whether the job's code also runs where nothing can confine it."""
+        return False
+
+    @property
+    def can_debug(self) -> bool:
+        """Whether the job's code gets the user's terminal. The command must write no file afterwards."""
+        return False
+
+    @property
     def is_read_only(self) -> bool:
         """Whether the sandbox lets the job write only temporary files and caches."""
         return False

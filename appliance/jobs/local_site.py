@@ -6,7 +6,7 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.config.config import DEFAULT_PATH, Config, load
-from appliance.jobs import transient_unit
+from appliance.jobs import unit_file
 from appliance.site.client import INSTALLED_STATE_DIR
 
 
@@ -35,7 +35,7 @@ class LocalSite:
 
     def find_other_installed(self) -> "LocalSite | None":
         """Return this machine's installed node; None if there is none, or if this site is the installed node."""
-        if self.is_installed or not transient_unit.PACKAGED_UNIT.exists():
+        if self.is_installed or not unit_file.PACKAGED_UNIT.exists():
             return None
         return LocalSite.find(DEFAULT_PATH, is_required=False)
 
@@ -46,7 +46,7 @@ class LocalSite:
     @property
     def is_installed(self) -> bool:
         """Whether the node and the trainer are services with their own users."""
-        has_packages = transient_unit.PACKAGED_UNIT.exists()
+        has_packages = unit_file.PACKAGED_UNIT.exists()
         if self.config is None:
             return has_packages
         if self.config.state == INSTALLED_STATE_DIR:

@@ -15,6 +15,7 @@ from appliance.jobs.child_process import child_worker
 from appliance.jobs.connection import Connection
 from appliance.jobs.consent import ConsentError, require_consent
 from appliance.jobs.job import Code, Job, Result
+from appliance.jobs.job_boundary import find_boundary
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.service_user import TRAINER_USER, find_service_user
 from appliance.jobs.site_python import trainer_python
@@ -22,6 +23,8 @@ from appliance.jobs.terminal import Terminal
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.system.hidden_paths import explain_hidden_paths
 from appliance.system.output_files import replacing
+from appliance.trainer.confinement import launch
+from appliance.trainer.confinement.boundary import Boundary
 from appliance.trainer.loading.task_errors import print_traceback
 
 _ACCESS_ERRORS = (errno.ENOENT, errno.EACCES, errno.EROFS)
@@ -60,8 +63,12 @@ def execute_job(
                 site = installed
                 is_own_code = False
 
+    boundary = find_boundary(job, sites)
     try:
-        with _start_worker(job, site, is_own_code=is_own_code) as worker, terminal.attending(job.activity) as caller:
+        with (
+            _start_worker(job, site, boundary, is_own_code=is_own_code) as worker,
+            terminal.attending(job.activity) as caller,
+        ):
             if worker is None:
                 return job.run(caller)
             with _open_output(job.output) as output:
@@ -91,21 +98,33 @@ def _require_consent_of(site: LocalSite, code: Code, digest: str, terminal: Term
         raise
 
 
-def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> AbstractContextManager[Connection | None]:
+def _start_worker(
+    job: Job[Any], site: LocalSite, boundary: Boundary | None, *, is_own_code: bool
+) -> AbstractContextManager[Connection | None]:
     """Return a context manager that yields the connection to a worker, or None if the job runs in this process."""
     if site.drops_root and transient_unit.is_available():
         user = find_service_user(TRAINER_USER)
-        return transient_unit.unit_worker(job, user, is_own_code=is_own_code)
+        return transient_unit.unit_worker(job, user, boundary, is_own_code=is_own_code)
+
+    if boundary is not None:
+        launch.require_confinement(boundary)
+    if not launch.can_confine():
+        boundary = None
 
     python = trainer_python(site.config) if job.needs_site_python else ""
     data = job.dataset
     # Without systemd, there is no sandbox into which root's files could be mounted.
     if site.drops_root:
         if job.code is not None or job.needs_site_python:
-            return child_worker(python, find_service_user(TRAINER_USER), data)
+            return child_worker(python, find_service_user(TRAINER_USER), data, boundary)
     if python or (data is not None and data.needs_own_process):
-        return child_worker(python, data=data)
-    return contextlib.nullcontext()
+        return child_worker(python, data=data, boundary=boundary)
+    if boundary is None:
+        return contextlib.nullcontext()
+    if job.can_debug and launch.has_landlock():  # a worker has no terminal
+        launch.confine_this_thread(boundary)
+        return contextlib.nullcontext()
+    return child_worker("", boundary=boundary)
 
 
 @contextlib.contextmanager

@@ -342,6 +342,7 @@ class Machine(Section, frozen=True):
         workers: the number of threads that decode image files ahead of training and evaluation. With 0, the thread
             that trains decodes them.
         restart_hung: whether the trainer restarts a script or a Flower app that hangs, once for each work.
+        allow_unconfined_code: whether a study's code runs at a site with several datasets if nothing can confine it.
     """
 
     threads: AtLeastOne = 1
@@ -352,6 +353,7 @@ class Machine(Section, frozen=True):
     python: Path | None = None
     workers: Annotated[int, Meta(ge=0, le=256)] = 0
     restart_hung: bool = True
+    allow_unconfined_code: bool = False
 
 
 SCRIPT_TASK = "script"

@@ -64,6 +64,14 @@ class DryRunJob(Job[DryRun], frozen=True):
         return find_task_dataset(self.study, self.config.data)
 
     @property
+    def confined_study(self) -> Study:
+        return self.study
+
+    @property
+    def can_debug(self) -> bool:
+        return is_interactive()
+
+    @property
     def activity(self) -> str:
         if self.code is not None and is_interactive():
             return ""  # a progress bar would overwrite the code's output, and a debugger's prompt

@@ -13,8 +13,9 @@ from typing import Any, ClassVar
 from msgspec.structs import replace
 
 from appliance.common.data_problems import ReadinessProblem
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, StateError
 from appliance.config.config import Config, load
+from appliance.consent.privacy_limit import config_for_study
 from appliance.jobs.child_process import child_worker
 from appliance.jobs.job import Caller, Code, Job, SilentCaller
 from appliance.jobs.site_python import prepared_config, study_python
@@ -27,6 +28,8 @@ from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.study_setup.prepared_environment import outdated_warning
 from appliance.tables.errors import EmptySetError
 from appliance.task_types.registry import task_type
+from appliance.trainer.confinement.boundary import Boundary, prepare_directories, trial_boundary
+from appliance.trainer.confinement.launch import UnconfinedError, require_confinement
 from appliance.trainer.loading.bundle_folder import fetch_bundle
 from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
@@ -54,8 +57,12 @@ class _ReadinessJob(Job[DryRunResult], frozen=True):
 
 def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir: Path) -> DryRunResult:
     """Try a study. ``config`` has the datasets that the trainer has loaded, which may be older than ``file``."""
-    prepared = prepared_config(config, order.study)
-    result = _check_in_dataset_process(_ReadinessJob(order=order, config=prepared, trainer_dir=trainer_dir))
+    prepared = prepared_config(config_for_study(file, config, order.study), order.study)
+    job = _ReadinessJob(order=order, config=prepared, trainer_dir=trainer_dir)
+    try:
+        result = _check_in_dataset_process(job, _find_boundary(job, config))
+    except UnconfinedError as error:
+        return _failure(error, "other")
     if warning := outdated_warning(study_python(prepared, order.study), order.study.name):
         result = replace(result, warnings=(*result.warnings, warning))
 
@@ -69,15 +76,30 @@ def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir:
     return result
 
 
-def _check_in_dataset_process(job: _ReadinessJob) -> DryRunResult:
-    """Run the checks, in a worker if the task needs its dataset's interpreter or variables."""
+def _find_boundary(job: _ReadinessJob, config: Config) -> Boundary | None:
+    """Return None if the checks run no code of the study. Raises UnconfinedError if the site can run none."""
+    study = job.order.study
+    if job.code is None:
+        return None
+
+    with contextlib.suppress(StateError):  # the study's work reports it
+        prepare_directories(job.trainer_dir)
+    boundary = trial_boundary([config], study, [job.trainer_dir])
+    require_confinement(boundary)
+    runs_code = job.order.loads_data and not _find_skip_reason(study)
+    return boundary if runs_code else None
+
+
+def _check_in_dataset_process(job: _ReadinessJob, boundary: Boundary | None) -> DryRunResult:
+    """Run the checks, in a worker if they need a boundary, or the dataset's interpreter or variables."""
     data = find_task_dataset(job.order.study, job.config.data)
-    if data is None or not data.needs_own_process:
+    needs_own_process = data is not None and data.needs_own_process
+    if boundary is None and not needs_own_process:
         return _check(job.order, job.config, job.trainer_dir)
 
     os.environ["TMPDIR"] = tempfile.gettempdir()  # the supervisor removes it, also if the worker is killed
     try:
-        with child_worker("", data=data) as worker:
+        with child_worker("", data=data, boundary=boundary) as worker:
             return worker.execute(job, SilentCaller(), output=None, print_line=_print_error)
     except OperatorError as error:
         return _failure(error, "missing-software")

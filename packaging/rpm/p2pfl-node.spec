@@ -143,8 +143,8 @@ PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=%{buildroot}%{site} %{python} packaging/rpm
 gzip --best --no-name %{buildroot}/usr/share/man/man1/%{name}.1
 install -D -m 0755 packaging/rpm/p2pfl-node %{buildroot}/usr/bin/p2pfl-node
 install -D -m 0755 packaging/rpm/p2pfl-trainer %{buildroot}/usr/libexec/p2pfl-trainer
-install -m 0755 packaging/rpm/p2pfl-node-restart %{buildroot}/usr/libexec
-install -D -m 0644 -t %{buildroot}/usr/lib/systemd/system systemd/*.service
+install -m 0755 packaging/rpm/p2pfl-launcher packaging/rpm/p2pfl-node-restart %{buildroot}/usr/libexec
+install -D -m 0644 -t %{buildroot}/usr/lib/systemd/system systemd/*.service systemd/*.socket
 install -D -m 0644 systemd/p2pfl-node.sysusers %{buildroot}/usr/lib/sysusers.d/p2pfl-node.conf
 install -D -m 0644 systemd/p2pfl-node.tmpfiles %{buildroot}/usr/lib/tmpfiles.d/p2pfl-node.conf
 install -D -m 0644 packaging/firewalld/p2pfl-node.xml %{buildroot}/usr/lib/firewalld/services/p2pfl-node.xml
@@ -202,6 +202,7 @@ if [ $1 -eq 0 ]; then
     systemctl --no-reload disable p2pfl-node.service >/dev/null 2>&1 || :
     # Name both units, so that this also waits until the trainer has saved its checkpoint.
     systemctl stop p2pfl-node.service p2pfl-trainer.service >/dev/null 2>&1 || :
+    systemctl stop p2pfl-launcher.socket >/dev/null 2>&1 || :
 fi
 
 %postun core
@@ -251,6 +252,7 @@ fi
 %license LICENSE
 %doc README.md CHANGELOG.md SECURITY.md CONTRIBUTING.md docs
 /usr/bin/p2pfl-node
+/usr/libexec/p2pfl-launcher
 /usr/libexec/p2pfl-node-restart
 /usr/libexec/p2pfl-trainer
 %dir %{tree}
@@ -259,6 +261,8 @@ fi
 %{tree}/pyvenv.cfg
 %dir %{tree}/lib
 %dir %{tree}/lib/python%{python_version}
+/usr/lib/systemd/system/p2pfl-launcher.socket
+/usr/lib/systemd/system/p2pfl-launcher@.service
 /usr/lib/systemd/system/p2pfl-node.service
 /usr/lib/systemd/system/p2pfl-node-restart.service
 /usr/lib/systemd/system/p2pfl-trainer.service

@@ -63,6 +63,10 @@ class ExportJob(Job[Converted], frozen=True):
         return find_task_dataset(self.study, self.config.data)
 
     @property
+    def confined_study(self) -> Study:
+        return self.study
+
+    @property
     def activity(self) -> str:
         return f"converting version {self.entry.version}"
 

@@ -34,6 +34,14 @@ class ScriptEpochsJob(Job[int], frozen=True):
         return Code.of_study(self.study, self.bundle)
 
     @property
+    def confined_study(self) -> Study:
+        return self.study
+
+    @property
+    def is_simulation(self) -> bool:
+        return True
+
+    @property
     def activity(self) -> str:
         return "starting the script"
 

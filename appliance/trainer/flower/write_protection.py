@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from appliance.trainer.flower import landlock
+from appliance.system import landlock
 from appliance.trainer.flower.plan import FILE_WRITES
 from appliance.trainer.flower.write_redirection import WriteRedirection
 

@@ -20,6 +20,7 @@ from msgspec import Struct
 from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
 from appliance.system.files import state_errors, write_fully
 from appliance.trainer.loading.bundle_folder import unpack
 from appliance.trainer.loading.working_copies import (
@@ -29,12 +30,13 @@ from appliance.trainer.loading.working_copies import (
     select_working_copies,
     stat_fingerprint,
 )
-from appliance.trainer.loading.workspace import add_file, add_link, make_directories
+from appliance.trainer.loading.workspace import add_file, add_link, make_directories, workspace_path
 
 SCRATCH_DIR = "unpacked-bundles"
 """Holds the scratch directories, in the trainer's state directory."""
 _TEMPORARY_DIR = ".p2pfl-node"
 _MANIFEST_FILE = ".p2pfl-node.json"
+_TASK_PREFIX = "task-"
 
 log = logging.getLogger(__name__)
 
@@ -128,6 +130,21 @@ class ScratchDirectory:
                 shutil.rmtree(self.path, ignore_errors=True)
 
 
+def task_scratch_parent(trainer_dir: Path, study: Study) -> Path:
+    """Return the directory for a task's scratch directories, which its process creates after it has been confined."""
+    return trainer_dir.absolute() / SCRATCH_DIR / f"{_TASK_PREFIX}{workspace_path(trainer_dir, study).name}"
+
+
+def package_links_path(trainer_dir: Path) -> Path:
+    """Return the directory through which a task's interpreter imports this project's packages."""
+    return trainer_dir.absolute() / SCRATCH_DIR / "lib"
+
+
+def _find_manifests(parent: Path) -> list[Path]:
+    pattern = f"run-*/{_MANIFEST_FILE}"
+    return [*parent.glob(pattern), *parent.glob(f"{_TASK_PREFIX}*/{pattern}")]
+
+
 def copy_working_files(code: Path, directory: Path) -> None:
     """Give another working directory the copies that a running program's workspace got. Raises OperatorError."""
     with state_errors("write", directory):
@@ -137,7 +154,7 @@ def copy_working_files(code: Path, directory: Path) -> None:
 
 def remove_abandoned(parent: Path) -> None:
     """Close the scratch directories whose processes have exited. Everything else in ``parent`` stays."""
-    for path in parent.resolve().glob(f"run-*/{_MANIFEST_FILE}"):
+    for path in _find_manifests(parent.resolve()):
         try:
             with path.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -151,7 +168,7 @@ def remove_abandoned(parent: Path) -> None:
 
 def is_workspace_in_use(parent: Path, workspace: Path) -> bool:
     """Return whether code from a scratch directory in ``parent`` runs in this workspace, or below it."""
-    for path in parent.glob(f"run-*/{_MANIFEST_FILE}"):
+    for path in _find_manifests(parent):
         with contextlib.suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError):
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # the caller may be root
             with os.fdopen(fd, "rb") as file:

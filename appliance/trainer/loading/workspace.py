@@ -14,6 +14,7 @@ from appliance.system.files import fsync_directory, write_atomically
 
 WORKSPACES_DIR = "programs"
 CHECKPOINT_DIR = "checkpoint"
+CACHE_DIR = "data"
 KEPT_STATE_PREFIX = "kept-"
 SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 """Identifies the files that ``add_file`` has added to a workspace. All others are the program's own."""
@@ -22,6 +23,13 @@ SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 def workspace_path(trainer_dir: Path, study: Study) -> Path:
     short_digest = study.digest.removeprefix("sha256:")[:12]
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
+
+
+def cache_path(trainer_dir: Path, study: Study) -> Path:
+    """Return a task's ``cache``. A task with its own code may store rows there, so each dataset has another."""
+    if study.task.is_built_in:
+        return trainer_dir / CACHE_DIR
+    return trainer_dir / CACHE_DIR / "datasets" / study.task.data
 
 
 def kept_state_path(trainer_dir: Path, study: Study) -> Path:

@@ -12,14 +12,13 @@ from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_identity import SampleIdentity
+from appliance.trainer.loading.workspace import cache_path
 from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.sent_results import SentResults
 from appliance.trainer.process.task_files import TaskFiles
 from appliance.trainer.programs.package_versions import versions_here, versions_to_report
 from appliance.trainer.trainer import Trainer
-
-CACHE_DIR = "data"
 
 
 class LoadedData:
@@ -37,7 +36,7 @@ class LoadedData:
 
         self._task_files: TaskFiles | None = None
         if not study.task.is_built_in and task_type(study.task).source != "images":
-            self._task_files = TaskFiles(watch, cache=trainer_dir / CACHE_DIR)
+            self._task_files = TaskFiles(watch, cache=cache_path(trainer_dir, study))
 
         rows = history.revision.rows_digest
         self.sent_results = SentResults(trainer_dir, study, rows)

@@ -89,7 +89,7 @@ def fork_under_subreaper() -> None:
     if child:
         status = _wait_for_child(child)
         kill_descendants()
-        _exit_with_status(status)
+        exit_with_status(status)
 
     exit_with_parent(parent)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -109,7 +109,7 @@ def _wait_for_child(child: int) -> int:
             return -signal.SIGKILL
 
 
-def _exit_with_status(status: int) -> NoReturn:
+def exit_with_status(status: int) -> NoReturn:
     """Exit with this status or, if it is negative, die of that signal."""
     if status < 0:
         signum = -status

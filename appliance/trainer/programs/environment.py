@@ -28,7 +28,7 @@ OFFLINE_DEFAULTS = {"HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
 """With these, libraries use their caches at once, instead of waiting for the network."""
 _UNINHERITED_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
 _REPLACED_VARIABLE = "P2PFL_REPLACED"
-"""Holds the values that a task's variables have replaced, because its process also starts other studies' ServerApps."""
+"""Holds the values that a task's variables have replaced, so that ``inherited_environment`` can undo them."""
 
 
 def inherited_environment() -> dict[str, str]:

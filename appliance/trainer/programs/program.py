@@ -17,6 +17,9 @@ from appliance.protocol.study import Study
 from appliance.system.files import state_errors
 from appliance.system.terminal import STDERR, STDIN
 from appliance.task_types.registry import task_type
+from appliance.trainer.confinement import launch
+from appliance.trainer.confinement.boundary import prepare_directories
+from appliance.trainer.confinement.unit_client import UnitProcess
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.working_copies import pinned_copy_path
 from appliance.trainer.loading.workspace import copy_missing
@@ -33,6 +36,7 @@ from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
 from appliance.trainer.programs.process_usage import Usage, dump_stacks, measure_usage
 from appliance.trainer.programs.site_settings import SiteSettings
+from appliance.trainer.programs.write_log import find_writable_files
 
 TERMINATION_TIMEOUT_S = 5.0
 
@@ -49,6 +53,8 @@ class Program:
     """
 
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
+        if site.boundary is not None:
+            launch.require_confinement(site.boundary)
         packages = find_missing_packages(site.python, study.task, bundle, site.data)
         if packages.errors:
             raise packages.to_error(study.task)
@@ -59,6 +65,7 @@ class Program:
         """Additions to the program's environment."""
         self.package_versions = packages.versions
         self.dataset = site.data
+        self.boundary = site.boundary
         self.may_restart = site.machine.restart_hung
         self._bundle = bundle
         self._site = site
@@ -133,6 +140,11 @@ class Program:
         environment[site_customization.SHARED_FILES_VARIABLE] = shared_files
         self._link_packages()
 
+        boundary = self.boundary
+        if boundary is not None:
+            prepare_directories(boundary.trainer_dir, *boundary.own_directories)
+            boundary = boundary.with_directory(self._directory.path)
+
         uses_terminal = stdin == STDIN
         inherited = [] if self._ledger is None else [self._ledger.script_end.fileno()]
         with state_errors("start a program in", workspace):
@@ -140,10 +152,11 @@ class Program:
             if task_type(self.study.task).script_arguments is not None:
                 reserved = [workspace / name for name in links]
                 copy_missing(self._code, workspace, reserved)  # for relative paths, as in ``--config train.yaml``
-            self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
+            self._process = launch.spawn(
+                boundary,
                 command,
+                environment,
                 cwd=workspace,
-                env=environment,
                 stdin=stdin,
                 stdout=output,
                 stderr=output,
@@ -174,12 +187,22 @@ class Program:
 
     def usage(self) -> Usage:
         """Return what all of the program's processes have used."""
+        if isinstance(self._process, UnitProcess):
+            return self._process.usage()
         return measure_usage(self._descendants())
 
     def dump_stacks(self) -> None:
         """Write the stacks of the threads of all its Python processes to the log."""
-        if self._log is not None:
+        if isinstance(self._process, UnitProcess):
+            self._process.dump_stacks()
+        elif self._log is not None:
             dump_stacks(self._descendants(), self._log.add_line)
+
+    def find_writable_files(self) -> set[str]:
+        """Return the real paths that the program's processes have open for writing."""
+        if isinstance(self._process, UnitProcess):
+            return self._process.find_writable_files()
+        return find_writable_files(self._descendants())
 
     def _descendants(self) -> list[int]:
         return [] if self.pid is None else find_descendants(root=self.pid)

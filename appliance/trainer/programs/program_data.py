@@ -22,13 +22,12 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR, ProgramRevisions, count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
-from appliance.trainer.programs.descendants import find_descendants
 from appliance.trainer.programs.package_versions import versions_to_report
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_files import ProgramFiles
 from appliance.trainer.programs.repeated_changes import RepeatedChanges
 from appliance.trainer.programs.site_customization import WRITE_LOG_VARIABLE
-from appliance.trainer.programs.write_log import WriteLogs, Writes, find_writable_files
+from appliance.trainer.programs.write_log import WriteLogs, Writes
 
 _MIN_INTERVAL_S = 1.0
 _MAX_INTERVAL_S = 60.0
@@ -154,8 +153,7 @@ class ProgramData:
             return Writes()
 
         writes = self._write_logs.read()
-        if self._program.pid is not None:
-            writes.opened |= find_writable_files(find_descendants(root=self._program.pid))
+        writes.opened |= self._program.find_writable_files()
         return writes
 
     def _describe_change(self) -> str:

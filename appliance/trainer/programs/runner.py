@@ -1,4 +1,4 @@
-"""The trainer's supervision of bundled programs: the one that does a study's work, and the ServerApps."""
+"""The trainer's supervision of the bundled program that does a study's work."""
 
 import contextlib
 import fcntl
@@ -6,18 +6,16 @@ import functools
 import logging
 import math
 import os
-import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
 from appliance.common.clock import system_clock
-from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
+from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import DataName, Digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import INITIAL_MODEL
@@ -26,10 +24,8 @@ from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
 from appliance.site.connection import AUXILIARY_VARIABLE
 from appliance.site.data_check import POLL_INTERVAL_S as CHECK_INTERVAL_S
-from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, SiteInfo, WorkOrder
+from appliance.site.work_orders import SiteInfo, WorkOrder
 from appliance.task_types.registry import task_type
-from appliance.trainer.flower.exchange_files import server_folder
-from appliance.trainer.flower.outcome import describe_outcome
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
@@ -62,7 +58,6 @@ from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
 POLL_INTERVAL_S = 0.25
-SERVER_APP_POLL_INTERVAL_S = 1.0
 EXIT_GRACE_S = 10.0
 """The time for a program to exit by itself once its study is no longer open. A finished study's script gets more."""
 SWITCH_GRACE_S = 2.0
@@ -70,11 +65,7 @@ SWITCH_GRACE_S = 2.0
 program's study has finished."""
 HAND_OVER_DELAY_S = 3.0
 """The time for a finished study's script to exit, before another process takes over the site's work."""
-_MAX_ERROR_LENGTH = 1000
 _ENDED_EARLY = "was ended while the study had no work for it, so any code after its loop has not run to its end"
-
-# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
-_followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
 
 log = logging.getLogger(__name__)
 
@@ -86,13 +77,6 @@ class _Outcome(Enum):
     OUTLASTS_STUDY = auto()
     HUNG = auto()
     DATA_CHANGED = auto()
-
-
-class _ServerApp(NamedTuple):
-    """A ServerApp's program, and the number of times that this process has started the ServerApp."""
-
-    program: Program
-    starts: int
 
 
 @dataclass(eq=False)
@@ -121,11 +105,9 @@ class ProgramRunner:
         """The study whose latest run has ended because its data changed."""
         self._repeated_changes = defaultdict[Digest, RepeatedChanges](RepeatedChanges)
         self._charged_failures = ChargedFailures()
-        self._server_apps: dict[str, _ServerApp] = {}
-        self._server_apps_lock = threading.Lock()
-        self._has_handed_over = threading.Event()
 
-    def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
+    def prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
+        """Return an approved study's program, which has not started. Raises OperatorError."""
         self.approvals.require(study)
         settings = replace(self.settings_for(study), checkpoints=kept_state_path(self.directory, study))
         bundle = fetch_bundle(site, study.task)
@@ -165,7 +147,7 @@ class ProgramRunner:
             with site:  # closing its connection lets the program take the work
                 data = self._wait_for_data(site, order)
                 before_start = info_decoder.decode(site.ask("GET", "/v1/site"))
-                program, bundle = self._prepare(site, study)
+                program, bundle = self.prepare(site, study)
                 data.report_packages(site, program.package_versions)
             data.follow(program, claims=before_start.claims, is_restarted=self._reloaded_study == study.digest)
             with self._running(program, own, fcntl.LOCK_SH, self._find_ledger(study)), contextlib.ExitStack() as stack:
@@ -183,7 +165,8 @@ class ProgramRunner:
                 pending_work = info.work if info.work_study == study.digest else None
                 may_retry = pending_work not in (None, self._retried_work)
                 data.look()
-                if status > 0 and data.is_stale and may_retry:  # it may have opened a file that was removed
+                has_old_files = data.is_stale or self._has_replaced_data(program)
+                if status > 0 and has_old_files and may_retry:  # it may have opened a file that was removed
                     log.info("study %s: starting its program again, which failed after its data changed", study.name)
                     self._reloaded_study = study.digest
                 elif status:
@@ -197,7 +180,7 @@ class ProgramRunner:
             site.fail(add_remedy(error, study), order.number)
             return
         finally:
-            self._kill_orphans()
+            kill_descendants()  # this process adopts them if the program's subreaper was killed
             self._report_end(site, own, problem)  # after ``close`` has saved the program's files
 
         has_completed_order = status == 0 and pending_work != order.number
@@ -235,7 +218,7 @@ class ProgramRunner:
         with Site(self.socket) as site:
             report_script(site, study, "running", TRAINS_PERSONAL_EPOCHS)
             try:
-                program, _ = self._prepare(site, study)
+                program, _ = self.prepare(site, study)
                 with self._running(program, own, fcntl.LOCK_EX):
                     hangs = HangWatch(program, log_path, SiteInfo(), restarted_work=None, now=system_clock())
                     problem = finish_script(site, program, self.approvals, own, hangs)
@@ -294,21 +277,11 @@ class ProgramRunner:
         return problem != STOPPED and fetch_study_state(site, self.approvals, study) is LocalStudyState.FINISHED
 
     def _hand_over(self, site: Site, program: Program) -> None:
-        """Leave the site's work and its ServerApps to another process, and only wait for the study's script."""
+        """Leave the site's work to another process, and only wait for the study's script."""
         defer_termination()
         program.close_ledger()
         report_script(site, program.study, "finishing")  # first, because it releases the work that the script holds
-        with self._server_apps_lock:
-            self._has_handed_over.set()
-            for start_id in list(self._server_apps):
-                self._close_server_app(start_id)
         self.hand_over()
-
-    def _kill_orphans(self) -> None:
-        """Kill the processes that this process has adopted because a program's subreaper was killed."""
-        with self._server_apps_lock:
-            server_app_pids = [program.pid for program, _ in self._server_apps.values() if program.pid]
-            kill_descendants(exclude=server_app_pids)
 
     def _wait(
         self, site: Site, order: WorkOrder, program: Program, data: ProgramData, hangs: HangWatch
@@ -350,7 +323,7 @@ class ProgramRunner:
                     return _Outcome.HUNG
 
                 is_between_rounds = is_open and info.work is None
-                if is_between_rounds and self._has_new_environment(program):
+                if is_between_rounds and (self._has_new_environment(program) or self.sees_new_dataset(program)):
                     return _Outcome.UNNEEDED  # the next work order starts the program with the new settings
                 if has_work or is_between_rounds:
                     unneeded_since = math.inf
@@ -364,88 +337,37 @@ class ProgramRunner:
                 if state is LocalStudyState.REFUSED or unneeded_s > grace_s:
                     return _Outcome.UNNEEDED
 
-    def _has_new_environment(self, program: Program) -> bool:
-        """Return whether a reload or ``study prepare`` has changed the interpreter, the variables or the links."""
+    def _find_settings(self, program: Program) -> SiteSettings | None:
         try:
-            new = self.settings_for(program.study).data
+            return self.settings_for(program.study)
         except OperatorError:  # node.toml is unusable, or lacks the dataset
-            return False
-
-        old = program.dataset
-        return (old.python, old.environment, old.links) != (new.python, new.environment, new.links)
-
-    def start_server_apps(self) -> None:
-        """Start the thread that runs the ServerApp of each Flower study that this site has started."""
-        threading.Thread(target=self._serve, name="server-apps", daemon=True).start()
-
-    def _serve(self) -> None:
-        with Site(self.socket) as site:
-            while not self._has_handed_over.wait(SERVER_APP_POLL_INTERVAL_S):
-                try:
-                    with self._server_apps_lock:
-                        if not self._has_handed_over.is_set():
-                            self._poll_server_apps(site)
-                except ApplianceError as error:  # such as a node that is down
-                    log.debug("can't follow the Flower studies: %s", error)
-
-    def _poll_server_apps(self, site: Site) -> None:
-        # Refusals come first, because the list of followed studies needs a leader.
-        for start_id, server_app in list(self._server_apps.items()):
-            if fetch_study_state(site, self.approvals, server_app.program.study) is LocalStudyState.REFUSED:
-                self._close_server_app(start_id)
-
-        studies = _followed_decoder.decode(site.ask("GET", "/v1/server-apps"))
-        studies_by_id = {followed.id: followed for followed in studies}
-        for start_id in self._server_apps.keys() - studies_by_id.keys():
-            self._close_server_app(start_id)
-
-        for followed in studies_by_id.values():
-            if followed.rounds or followed.is_finished:
-                outcome = self._poll_server_app(site, followed)
-                if outcome is not None:
-                    site.ask("POST", "/v1/server-apps", msgspec.json.encode(outcome))
-
-    def _poll_server_app(self, site: Site, followed: FollowedStudy) -> ServerAppOutcome | None:
-        """Keep a ServerApp running; return its outcome, or None while it runs. A killed ServerApp is restarted once."""
-        server_app = self._server_apps.get(followed.id)
-        status = None
-        if server_app is not None:
-            status = server_app.program.wait(timeout_s=0)
-        was_killed = status is not None and status < 0
-        workspace = workspace_path(self.directory, followed.study)
-        folder = server_folder(workspace, followed.id)
-
-        try:
-            if fetch_study_state(site, self.approvals, followed.study) is LocalStudyState.REFUSED:
-                raise OperatorError(f"this site has refused the study {followed.study.name}")
-            if server_app is None:
-                self._start_server_app(site, followed, folder, starts=1)
-                return None
-            if was_killed and server_app.starts == 1:
-                self._close_server_app(followed.id)
-                self._start_server_app(site, followed, folder, starts=2)
-                return None
-        except NodeGoneError:
-            raise
-        except (OperatorError, OSError) as error:
-            return ServerAppOutcome(id=followed.id, kind="failed", text=str(error)[:_MAX_ERROR_LENGTH])
-        if status is None:
             return None
 
-        server_app.program.save_output()  # before the outcome, which ends ``study wait``
-        return describe_outcome(followed.id, status, folder, server_app.program.failure())
+    def _has_replaced_data(self, program: Program) -> bool:
+        """Return whether the dataset has a new file or directory, which the program's confinement may not cover."""
+        settings = self._find_settings(program)
+        if settings is None or settings.boundary is None or program.boundary is None:
+            return False
+        return settings.boundary.has_replaced_data(program.boundary)
 
-    def _start_server_app(self, site: Site, followed: FollowedStudy, folder: Path, starts: int) -> None:
-        program, _ = self._prepare(site, followed.study)
-        self._server_apps[followed.id] = _ServerApp(program=program, starts=starts)
+    def sees_new_dataset(self, program: Program) -> bool:
+        """Return whether a reload has added another dataset, which the running program could still open."""
+        if program.boundary is None:
+            return False
+        try:
+            return program.boundary.lacks_any(self.read_datasets())
+        except OperatorError:  # node.toml is unusable
+            return False
 
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with (folder / "server-app.log").open("wb") as output:
-            program.start(["appliance.trainer.flower.follower", followed.id], folder, self.socket, output)
+    def _has_new_environment(self, program: Program) -> bool:
+        """Return whether a reload or ``study prepare`` has changed the interpreter, the variables or the links."""
+        settings = self._find_settings(program)
+        if settings is None:
+            return False
 
-    def _close_server_app(self, start_id: str) -> None:
-        server_app = self._server_apps.pop(start_id)
-        server_app.program.close()
+        new = settings.data
+        old = program.dataset
+        return (old.python, old.environment, old.links) != (new.python, new.environment, new.links)
 
 
 def _wait_for_exit_or_request(program: Program, data: ProgramData) -> int | None:

@@ -16,6 +16,7 @@ from appliance.protocol.study import Study
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.task_types.flower_app import omits_partition_keys
 from appliance.task_types.registry import task_type
+from appliance.trainer.confinement.boundary import Boundary
 from appliance.trainer.datasets.builtin import find_data
 
 
@@ -25,12 +26,14 @@ class SiteSettings:
 
     Attributes:
         checkpoints: where ``federate`` keeps its state; None is the program's working directory.
+        boundary: what the program may not open; None if the process that starts it is confined instead.
     """
 
     data: Data
     machine: Machine
     code_dir: Path | None = None
     checkpoints: Path | None = None
+    boundary: Boundary | None = None
 
     @classmethod
     def of_node(cls, config: Config, study: Study) -> "SiteSettings":

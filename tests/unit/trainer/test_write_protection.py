@@ -7,14 +7,15 @@ import sys
 
 import pytest
 
-from appliance.trainer.flower import landlock
+from appliance.system import landlock
 
 pytestmark = pytest.mark.slow
 
 PROLOGUE = """
 import os, pathlib, shutil, subprocess, sys, tempfile
 import numpy as np
-from appliance.trainer.flower import landlock, write_protection
+from appliance.system import landlock
+from appliance.trainer.flower import write_protection
 
 site = pathlib.Path(sys.argv[1])
 real = site / "model.npy"

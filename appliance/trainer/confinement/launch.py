@@ -1,0 +1,158 @@
+"""Starts a process within a boundary, by the means that this machine has."""
+
+import contextlib
+import logging
+import os
+import pwd
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+from appliance.common.errors import OperatorError
+from appliance.consent.privacy_limit import sharing_variables
+from appliance.system import landlock
+from appliance.system.effective_user import acting_as
+from appliance.system.file_identity import resolve
+from appliance.trainer.confinement.boundary import Boundary
+from appliance.trainer.confinement.cache_directories import provide_directories
+from appliance.trainer.confinement.landlock_rules import LandlockRules
+from appliance.trainer.confinement.unit_client import Unit, UnitProcess, has_launcher
+from appliance.trainer.confinement.view import Access, resolve_view
+
+_ALLOW_REMEDY = "let all approved code read all datasets, with allow_unconfined_code = true in [trainer] of node.toml"
+
+log = logging.getLogger(__name__)
+
+
+class UnconfinedError(OperatorError):
+    """Nothing can keep a study's code from the site's other datasets."""
+
+    kind = "unconfined"
+
+
+def has_landlock() -> bool:
+    """Return whether Landlock can confine code, and still lets it move its own files."""
+    return landlock.abi_version() >= landlock.REFER_VERSION
+
+
+def can_confine() -> bool:
+    return has_landlock() or has_launcher()
+
+
+def require_confinement(boundary: Boundary) -> None:
+    """Raise UnconfinedError if this process can't confine code, and the site has a dataset to protect from it."""
+    if not can_confine() and _needs_confinement(boundary):
+        raise UnconfinedError(
+            "this site has several datasets, and nothing here can keep a study's code from the others: that needs "
+            "Landlock (Linux 5.19 or later), or the packaged trainer service",
+            remedy=f"use either, or keep one dataset, or {_ALLOW_REMEDY}",
+        )
+
+
+def _needs_confinement(boundary: Boundary) -> bool:
+    if boundary.allows_unconfined or not boundary.other_data:
+        return False
+    view = resolve_view(boundary)
+    return any(view.get(resolve(path)) is Access.NONE for path in boundary.other_data)
+
+
+def spawn(
+    boundary: Boundary | None,
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    user: pwd.struct_passwd | None = None,
+    **options: Any,
+) -> subprocess.Popen[bytes]:
+    """Like ``subprocess.Popen``, within a boundary if there is one. Raises OperatorError and OSError.
+
+    ``environment`` must lead Python to this package. ``user`` is who the process becomes in its ``preexec_fn``.
+    """
+    if boundary is not None and has_landlock():
+        return _spawn_with_landlock(boundary, command, environment, user, options)
+    if boundary is not None and (unit := _start_unit(boundary)):
+        return UnitProcess(unit, command, env=_unit_environment(boundary, environment), **options)
+    return subprocess.Popen(command, env=environment, **options)  # noqa: S603 - approved code
+
+
+def execute(boundary: Boundary | None, command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+    """Like ``spawn``, but replace this process."""
+    if boundary is not None and has_landlock():
+        environment = {**environment, **_enforce(boundary, environment)}
+    elif boundary is not None and (unit := _start_unit(boundary)):
+        for descriptor in unit.descriptors:
+            os.set_inheritable(descriptor, True)
+        command = unit.proxy_command(command, signals_group=False)
+        environment = _unit_environment(boundary, environment)
+    os.execve(command[0], list(command), environment)  # noqa: S606 - the operator's own Python
+
+
+def _start_unit(boundary: Boundary) -> Unit | None:
+    """Return None if there is no unit, and the code may run without one."""
+    require_confinement(boundary)
+    if not has_launcher():
+        return None
+
+    try:
+        return Unit(boundary)
+    except OperatorError as error:
+        if _needs_confinement(boundary):
+            advised = error.with_further_remedy(f"or {_ALLOW_REMEDY}")
+            raise UnconfinedError(advised.cause, remedy=advised.remedy) from None
+        log.warning("the study's code runs unconfined: %s", error)
+        return None
+
+
+def _unit_environment(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, str]:
+    return {**environment, **sharing_variables(boundary.dataset, boundary.datasets)}
+
+
+def _spawn_with_landlock(
+    boundary: Boundary,
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    user: pwd.struct_passwd | None,
+    options: dict[str, Any],
+) -> subprocess.Popen[bytes]:
+    with contextlib.nullcontext() if user is None else acting_as(user):  # it creates the user's directories
+        ruleset, variables = _prepare_landlock(boundary, environment)
+    prepare = options.pop("preexec_fn", None)
+
+    def enter() -> None:
+        if prepare is not None:
+            prepare()
+        ruleset.enforce()
+
+    with contextlib.closing(ruleset):
+        return subprocess.Popen(  # noqa: S603 - approved code
+            command,
+            env={**environment, **variables},
+            preexec_fn=enter,  # noqa: PLW1509 - it makes only system calls, and takes no lock
+            **options,
+        )
+
+
+def confine_this_thread(boundary: Boundary) -> None:
+    """Confine this thread for good, with the threads and processes that it starts. This needs Landlock."""
+    os.environ.update(_enforce(boundary, os.environ))
+
+
+def _enforce(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, str]:
+    ruleset, variables = _prepare_landlock(boundary, environment)
+    with contextlib.closing(ruleset):
+        ruleset.enforce()
+    return variables
+
+
+def _prepare_landlock(boundary: Boundary, environment: Mapping[str, str]) -> tuple[landlock.Ruleset, dict[str, str]]:
+    """Return the ruleset, and the additions to the process's environment."""
+    rules = LandlockRules(resolve_view(boundary))
+    variables = provide_directories(rules, environment)
+    variables.update(sharing_variables(boundary.dataset, boundary.datasets))
+
+    search_path = [*sys.path, *environment.get("PYTHONPATH", "").split(os.pathsep)]
+    import_paths = [Path(entry) for entry in search_path if os.path.isabs(entry)]
+    if boundary.code_dir is not None:
+        import_paths.append(boundary.code_dir)
+    return rules.create_ruleset(import_paths), variables
