@@ -16,6 +16,7 @@ ORDER = (
     "test_packages",
     "test_trainer",
     "test_commands",
+    "test_confinement",
     "test_analyst",
     "test_port_443",
     "test_own_anchor",

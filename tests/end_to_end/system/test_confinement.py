@@ -1,0 +1,133 @@
+"""In the packaged trainer, a study's code opens no other dataset, workspace or ledger, with and without Landlock."""
+
+import pytest
+
+from tests.end_to_end.process.confined_code import SCRIPT, SCRIPT_SETTINGS, TASK, TASK_SETTINGS, probe, study_file
+from tests.end_to_end.system.cluster import CONFIGURATION, PKI, install_script, report
+from tests.end_to_end.system.guests import until
+from tests.end_to_end.system.test_trainer import DATA, TRAINER, TRAINER_STATE, site  # noqa: F401 - a fixture
+
+OTHER = "/srv/data/psychiatry/rows"
+LEDGER = f"{TRAINER_STATE}/privacy/lock"
+WORKSPACE = f"{TRAINER_STATE}/programs/earlier-0123456789ab/output"
+HIDDEN = (OTHER, DATA, WORKSPACE, "/srv/data/visits/../psychiatry/rows", "/srv/store/linked", f"{PKI}/node.key")
+USABLE = ("/srv/data/visits/rows", "/srv/data/visits/shared", "/srv/data/weights")
+SET_UP = f"""
+mkdir -p /srv/data/{{visits,psychiatry}} /srv/store
+for file in {OTHER} /srv/data/{{visits/rows,psychiatry/shared,weights}} /srv/store/linked; do echo 1 >$file; done
+ln -s ../psychiatry/shared /srv/data/visits/shared
+ln -s /srv/store/linked /srv/data/psychiatry/linked
+runuser -u {TRAINER} -- sh -c 'mkdir -p $(dirname {WORKSPACE} {LEDGER}); touch {WORKSPACE} {LEDGER}'
+p2pfl-node init /root/made --nodes 1 --accept ask
+touch /root/made/node0/study.toml
+{install_script("/root/made/node0")}
+printf '[data.%s]\\npath = "%s"\\n' visits /srv/data/visits psychiatry /srv/data/psychiatry loans {DATA} >>{CONFIGURATION}
+systemctl start p2pfl-node
+"""
+DROP_IN = f"/etc/systemd/system/{TRAINER}.service.d/landlock.conf"
+WITHOUT_LANDLOCK = "[Service]\nSystemCallFilter=~444 445 446 landlock_create_ruleset\n"
+FINDS_LANDLOCK = "\nimport ctypes\nassert (ctypes.CDLL(None).syscall(444, 0, 0, 1) > 0) == {expected}\n"
+WAITS = f"""
+import numpy as np, time
+from p2pfl_node import Site
+
+for work in Site().work(initial={{"w": np.zeros(2, np.float32)}}):
+    while work.round and not os.path.exists("/srv/store/continue"):
+        pathlib.Path("waits").write_text(str(os.getpid()))
+        time.sleep(0.1)
+    assert not opens("{DATA}")
+    open("/srv/data/visits/rows").close()
+    work.submit({{"w": work.weights["w"] + 1}}, samples=100, metrics={{"loss": 1 / (1 + work.round)}})
+"""
+
+
+@pytest.fixture(scope="module")
+def node(site):  # noqa: F811 - the fixture
+    site.run(SET_UP)
+    until(lambda: "up" in site.run("p2pfl-node status >/dev/null 2>&1 && echo up || true"), "a leader", 90)
+    return site
+
+
+@pytest.fixture(scope="module", params=["systemd", "landlock"])
+def means(node, request):
+    """Which of the two confines the code."""
+    content = WITHOUT_LANDLOCK if request.param == "systemd" else ""
+    node.run(f"echo '{content}' >{DROP_IN}; systemctl daemon-reload; systemctl restart {TRAINER}")
+    return request.param
+
+
+def draft(node, name, task, code):
+    node.run(f"""
+mkdir -p /root/{name}-source; cd /root
+cat >{name}-source/main.py <<'END'\n{code}\nEND
+cat >draft.toml <<'END'\n{study_file("visits", task)}\nEND
+p2pfl-node study new {name} --from draft.toml --bundle {name}-source
+""")
+
+
+def run(node, command):
+    """Run a command of root. If it fails, show the trainer's log."""
+    log = "journalctl -q --no-pager -n 60 -u 'p2pfl-trainer*' -u 'p2pfl-launcher*' -u 'p2pfl-job*'"
+    output = node.run(f"cd /root; {command} 2>&1 || {{ echo FAILED; {log}; }}")
+    assert "FAILED" not in output, output
+    return output
+
+
+def wait_until_finished(node, name):
+    run(node, f"timeout 150 p2pfl-node study wait {name}")
+    assert "unconfined" not in node.run(f"journalctl -q --no-pager -u {TRAINER}")
+
+
+def count_units(node):
+    return len(node.run("systemctl list-units --state=active --no-legend 'p2pfl-job-*'").splitlines())
+
+
+@pytest.mark.smoke
+def test_script_opens_only_its_own_files(node, means):
+    name = f"script-{means}"
+    code = probe(hidden=[*HIDDEN, LEDGER], unchangeable=[LEDGER, USABLE[1]], usable=USABLE)
+    draft(node, name, SCRIPT_SETTINGS, code + FINDS_LANDLOCK.format(expected=means == "landlock") + SCRIPT)
+
+    run(node, f"p2pfl-node check {name}.toml")
+    run(node, f"p2pfl-node study start {name}.toml")
+    wait_until_finished(node, name)
+
+    assert node.run(f"cat {TRAINER_STATE}/programs/{name}-*/output") == "of this study"
+    report(f"with {means}, a script trains, and opens no other dataset, workspace or ledger, also through /proc")
+
+
+def test_task_opens_only_its_own_files(node, means):
+    name = f"task-{means}"
+    draft(node, name, TASK_SETTINGS, probe(hidden=HIDDEN, usable=USABLE) + TASK)
+
+    run(node, f"p2pfl-node check {name}.toml")
+    run(node, f"p2pfl-node study start {name}.toml")
+    wait_until_finished(node, name)
+    run(node, f"p2pfl-node model export latest --study {name} --format torch --out {name}.pt2")
+
+    assert count_units(node) == (means == "systemd")
+    report(f"with {means}, a task trains and is exported, and opens no other dataset or workspace")
+
+
+def test_new_export_of_another_dataset_stays_hidden(node, means):
+    name = f"export-{means}"
+    node.run("rm -f /srv/store/continue")
+    draft(node, name, SCRIPT_SETTINGS, probe(hidden=HIDDEN) + WAITS)
+    run(node, f"p2pfl-node study start {name}.toml")
+
+    def find_script():
+        return node.run(f"cat {TRAINER_STATE}/programs/{name}-*/waits 2>/dev/null || true")
+
+    script = until(find_script, "the script waits", 120)
+    node.run(f"cp -p {DATA} {DATA}.new; mv {DATA}.new {DATA}")
+    if means == "systemd":
+        until(lambda: find_script() not in ("", script), "the script is started again", 60)
+    node.run("touch /srv/store/continue")
+    wait_until_finished(node, name)
+
+
+def test_stopped_trainer_leaves_no_unit(node, means):
+    node.run(f"systemctl stop {TRAINER}")
+    leftovers = "find /run/systemd/system /var/cache -maxdepth 1 -name 'p2pfl-job-*'"
+    until(lambda: not count_units(node) and not node.run(leftovers), "no unit", 30)
+    node.run(f"systemctl start {TRAINER}")
