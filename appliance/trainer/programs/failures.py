@@ -59,6 +59,10 @@ _LINK_ADVICE = (
 )
 _DIRECTORY_ADVICE = "if the code writes this file, it must create {directory} first, in its own working directory"
 _DEBUGGER_ADVICE = "breakpoint() works only under p2pfl-node check on a terminal (docs/reference/running-code.md)"
+_CONFINEMENT_ADVICE = (
+    "a study's code can't open other datasets or other studies' files, nor create a file beside them "
+    "(docs/reference/running-code.md#confinement)"
+)
 _MAX_NAME_LENGTH = 200
 
 
@@ -110,7 +114,7 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
 
 
 def advise(error: BaseException) -> str:
-    """Return the remedy for a failed download, a missing relative file or a debugger, after "; "; otherwise ""."""
+    """Return the remedy for a failed download, a missing or denied file, or a debugger, after "; "; otherwise ""."""
     if type(error).__name__ == "BdbQuit" and not os.isatty(0):
         return f"; {_DEBUGGER_ADVICE}"
 
@@ -120,6 +124,8 @@ def advise(error: BaseException) -> str:
     for cause in causes(error):
         if name := _find_missing_relative_file(cause):
             return _advise_on_file(name[:_MAX_NAME_LENGTH])
+        if isinstance(cause, PermissionError) and cause.filename is not None:
+            return f"; {_CONFINEMENT_ADVICE}"
     return ""
 
 

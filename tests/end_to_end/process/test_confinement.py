@@ -22,11 +22,11 @@ from p2pfl_node import Site
 
 control = pathlib.Path({control!r})
 for work in Site().work(initial={{"w": np.zeros(2, np.float32)}}):
-    while work.round and not (control / "continue").exists():
+    while "P2PFL_SIMULATION" not in os.environ and work.round and not (control / "continue").exists():
         (control / "waits").touch()
         time.sleep(0.05)
     rows = open(os.environ["P2PFL_DATA"]).read()
-    (control / "seen").write_text(f"{{rows}} {{opens(control / 'added')}}")
+    (control / "seen").write_text(f"{{rows}} {{opens(control.parent / 'new' / 'added')}}")
     work.submit({{"w": work.weights["w"] + 1}}, samples=100, metrics={{"loss": 1 / (1 + work.round)}})
 """
 
@@ -83,7 +83,9 @@ def test_code_opens_only_its_own_files_in_commands_and_rounds(cluster, name, tas
 def test_running_script_gets_its_replaced_file_and_loses_an_added_dataset(cluster):
     control = cluster.work_dir / "control"
     control.mkdir()
-    (control / "added").touch()
+    added = cluster.work_dir / "new" / "added"
+    added.parent.mkdir()
+    added.touch()
     draft(cluster, "running", SCRIPT_SETTINGS, probe() + READS_IN_EACH_ROUND.format(control=str(control)), rounds=4)
     cluster.run("study", "start", "running.toml")
     until((control / "waits").exists, "the script is in a round", within_s=120)
@@ -91,7 +93,7 @@ def test_running_script_gets_its_replaced_file_and_loses_an_added_dataset(cluste
     (control / "new").write_text("corrected")
     (control / "new").replace(cluster.work_dir / "visits")
     node = cluster["node0"]
-    node.reconfigure(data={**node.config.data, "added": Data(path=control / "added")})
+    node.reconfigure(data={**node.config.data, "added": Data(path=added)})
     cluster.run("reload")
     (control / "continue").touch()
     cluster.wait_state("running", "finished", within_s=120)

@@ -21,7 +21,8 @@ runuser -u {TRAINER} -- sh -c 'mkdir -p $(dirname {WORKSPACE} {LEDGER}); touch {
 p2pfl-node init /root/made --nodes 1 --accept ask
 touch /root/made/node0/study.toml
 {install_script("/root/made/node0")}
-printf '[data.%s]\\npath = "%s"\\n' visits /srv/data/visits psychiatry /srv/data/psychiatry loans {DATA} >>{CONFIGURATION}
+printf '[data.%s]\\npath = "%s"\\n' visits /srv/data/visits psychiatry /srv/data/psychiatry \
+    loans {DATA} >>{CONFIGURATION}
 systemctl start p2pfl-node
 """
 DROP_IN = f"/etc/systemd/system/{TRAINER}.service.d/landlock.conf"
@@ -32,7 +33,7 @@ import numpy as np, time
 from p2pfl_node import Site
 
 for work in Site().work(initial={{"w": np.zeros(2, np.float32)}}):
-    while work.round and not os.path.exists("/srv/store/continue"):
+    while "P2PFL_SIMULATION" not in os.environ and work.round and not os.path.exists("/srv/store/continue"):
         pathlib.Path("waits").write_text(str(os.getpid()))
         time.sleep(0.1)
     assert not opens("{DATA}")
