@@ -45,13 +45,7 @@ def code_risks(study: Study) -> Iterator[str]:
     if task.is_built_in:
         return
 
-    user = "the user who starts it" if task_type(task).is_started_by_site else "this site's trainer"
-    yield f"The code can read all data that {user} can read, and put rows into what it sends."
-    yield "It can use this site's other datasets, whatever their privacy budgets."
-    yield (
-        f"It can change or delete every dataset that {user} can write, and every such privacy ledger, which records "
-        "the built-in trainer's privacy loss."
-    )
+    yield from _describe_access(task)
     yield _describe_unverified(task)
     if task.requirements or task.packages:
         yield "The packages that it names are code too, with the same access. Check each name before you install them."
@@ -59,6 +53,22 @@ def code_risks(study: Study) -> Iterator[str]:
         yield "Only the code itself adds noise, and its epsilon is not charged to this site's ledger."
     if not study.kind.has_model:
         yield "All members read whatever it returns as its result."
+
+
+def _describe_access(task: TaskSettings) -> Iterator[str]:
+    if task_type(task).is_started_by_site:
+        yield "The code can read all data that the user who starts it can read, and put rows into what it sends."
+        yield "It can use this site's other datasets, whatever their privacy budgets."
+        yield "It can change or delete every dataset and every privacy ledger that this user can write."
+        return
+
+    yield "The code can read all rows of its dataset, put them into what it sends, and change them if the trainer can."
+    yield (
+        "It can't open this site's other datasets, unless trainer.allow_unconfined_code applies here. It can read "
+        "the trainer's other files, such as the libraries' caches."
+    )
+    if not task_type(task).runs_program:
+        yield "It runs in the trainer's process, so it can change the privacy ledgers, which record the privacy loss."
 
 
 def script_rules(study: Study) -> Iterator[str]:

@@ -14,6 +14,7 @@ from appliance.sdk.review.sites import describe_sites, find_decision
 from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
 from appliance.sdk.views.review import UNUSUAL_HEADING, Topic
 from appliance.sdk.views.studies import StudyDetails
+from appliance.task_types.registry import task_type
 
 _MAX_CHARS = {
     "purpose": 120,
@@ -220,7 +221,9 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
 def _describe_code_risk(details: StudyDetails) -> str:
     study = details.study
     epsilon = study.privacy.epsilon
-    text = "The code can read all of this site's datasets, and send their rows."
+    text = "The code can read all rows of its dataset, and send them."
+    if task_type(study.task).is_started_by_site:
+        text = "The code can read all of this site's datasets, and send their rows."
     if epsilon is None:
         return text
     if not study.is_private_script:
