@@ -181,14 +181,16 @@ def _program_settings(
 
 
 def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
-    from appliance.readiness.trainer_dry_run import check_readiness  # noqa: PLC0415 - only the child needs it
+    from appliance.readiness.trainer_dry_run import check_readiness, confine_dry_run  # noqa: PLC0415 - for the child
 
     try:
         config = replace(config, data=dict(settings.read()))
+        study_config = config_for_study(file, config, order.study)
+        boundary = confine_dry_run(order, config, folder)
     except OperatorError as error:
         return DryRunResult(state="failed", reason=str(error), problem="other")
 
-    result = check_readiness(order, file, config, folder)
+    result = check_readiness(order, file, study_config, folder, boundary)
     explained = _explain_sandbox(OperatorError(result.reason), config, folder)
     return replace(result, reason=str(explained))
 

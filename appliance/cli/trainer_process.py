@@ -19,9 +19,8 @@ from appliance.jobs import messages
 from appliance.protocol.settings import Data
 from appliance.system.files import state_errors
 from appliance.trainer.confinement import launch
-from appliance.trainer.confinement.boundary import Boundary, prepare_directories
+from appliance.trainer.confinement.boundary import Boundary
 from appliance.trainer.loading.scratch_directory import package_links_path
-from appliance.trainer.privacy.ledger import record_ledger_paths
 from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.task_process import Replacement
 from appliance.trainer.programs.descendants import exit_with_parent
@@ -51,11 +50,6 @@ def replace_process(
     """Execute ``trainer_successor`` in the dataset's interpreter. Raises OperatorError."""
     config = replace(config, data=dict(settings.read()))
     boundary = replacement.boundary
-    if boundary is not None:
-        launch.require_confinement(boundary)
-        prepare_directories(directory, *boundary.own_directories)
-        record_ledger_paths(directory / "privacy", config.data)  # the successor can't see into other datasets
-
     status = replacement.status
     request = SuccessorRequest(
         file=file,

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from appliance.common.data_problems import ReadinessProblem
 from appliance.common.errors import OperatorError, StateError
 from appliance.config.config import Config, load
-from appliance.consent.privacy_limit import config_for_study
 from appliance.jobs.child_process import child_worker
 from appliance.jobs.job import Caller, Code, Job, SilentCaller
 from appliance.jobs.site_python import prepared_config, study_python
@@ -29,7 +28,7 @@ from appliance.study_setup.prepared_environment import outdated_warning
 from appliance.tables.errors import EmptySetError
 from appliance.task_types.registry import task_type
 from appliance.trainer.confinement.boundary import Boundary, prepare_directories, trial_boundary
-from appliance.trainer.confinement.launch import UnconfinedError, require_confinement
+from appliance.trainer.confinement.launch import UnconfinedError, confine_this_process
 from appliance.trainer.loading.bundle_folder import fetch_bundle
 from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
@@ -55,14 +54,37 @@ class _ReadinessJob(Job[DryRunResult], frozen=True):
         return _check(self.order, self.config, self.trainer_dir)
 
 
-def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir: Path) -> DryRunResult:
-    """Try a study. ``config`` has the datasets that the trainer has loaded, which may be older than ``file``."""
-    prepared = prepared_config(config_for_study(file, config, order.study), order.study)
+def confine_dry_run(order: DryRunOrder, config: Config, trainer_dir: Path) -> Boundary | None:
+    """Confine this process for good if the dry run needs that, or return the boundary for its worker.
+
+    Raises UnconfinedError if the site can run no code of the study.
+    """
+    study = order.study
+    if not study.task.code_digest:
+        return None
+
+    with contextlib.suppress(StateError):  # the study's work reports it
+        prepare_directories(trainer_dir)
+    boundary = trial_boundary([config], study, [trainer_dir])
+    os.environ["TMPDIR"] = tempfile.gettempdir()  # the supervisor removes it
+    if confine_this_process(boundary):
+        return None
+
+    runs_code = order.loads_data and not _find_skip_reason(study)
+    runs_packages = study_python(prepared_config(config, study), study) != study_python(config, study)
+    return boundary if runs_code or runs_packages else None
+
+
+def check_readiness(
+    order: DryRunOrder, file: Path, config: Config, trainer_dir: Path, boundary: Boundary | None = None
+) -> DryRunResult:
+    """Try a study. ``config`` has the datasets that the trainer has loaded, which may be older than ``file``.
+
+    ``boundary`` is the result of ``confine_dry_run``.
+    """
+    prepared = prepared_config(config, order.study)
     job = _ReadinessJob(order=order, config=prepared, trainer_dir=trainer_dir)
-    try:
-        result = _check_in_dataset_process(job, _find_boundary(job, config))
-    except UnconfinedError as error:
-        return _failure(error, "other")
+    result = _check_in_dataset_process(job, boundary)
     if warning := outdated_warning(study_python(prepared, order.study), order.study.name):
         result = replace(result, warnings=(*result.warnings, warning))
 
@@ -76,20 +98,6 @@ def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir:
     return result
 
 
-def _find_boundary(job: _ReadinessJob, config: Config) -> Boundary | None:
-    """Return None if the checks run no code of the study. Raises UnconfinedError if the site can run none."""
-    study = job.order.study
-    if job.code is None:
-        return None
-
-    with contextlib.suppress(StateError):  # the study's work reports it
-        prepare_directories(job.trainer_dir)
-    boundary = trial_boundary([config], study, [job.trainer_dir])
-    require_confinement(boundary)
-    runs_code = job.order.loads_data and not _find_skip_reason(study)
-    return boundary if runs_code else None
-
-
 def _check_in_dataset_process(job: _ReadinessJob, boundary: Boundary | None) -> DryRunResult:
     """Run the checks, in a worker if they need a boundary, or the dataset's interpreter or variables."""
     data = find_task_dataset(job.order.study, job.config.data)
@@ -101,6 +109,8 @@ def _check_in_dataset_process(job: _ReadinessJob, boundary: Boundary | None) -> 
     try:
         with child_worker("", data=data, boundary=boundary) as worker:
             return worker.execute(job, SilentCaller(), output=None, print_line=_print_error)
+    except UnconfinedError as error:
+        return _failure(error, "other")
     except OperatorError as error:
         return _failure(error, "missing-software")
 

@@ -173,6 +173,11 @@ def prepare_directory(directory: Path) -> None:
             leftover.unlink()
 
 
+def open_without_link(path: str, flags: int) -> int:
+    """An ``opener`` for a file that a study's code could replace by a symbolic link to what it can't open itself."""
+    return os.open(path, flags | os.O_NOFOLLOW, 0o666)
+
+
 def read_if_exists(path: Path) -> bytes | None:
     """Return a file's content, or None if it does not exist. Raises StateError."""
     try:

@@ -109,7 +109,8 @@ def trainer_boundary(config: Config, study: Study, trainer_dir: Path) -> Boundar
         hidden += records
         own.append(kept_state_path(trainer_dir, study))
     else:
-        own += [*records, cache_path(trainer_dir, study), task_scratch_parent(trainer_dir, study)]
+        cache = cache_path(trainer_dir, study, has_other_datasets=len(config.data) > 1)
+        own += [*records, cache, task_scratch_parent(trainer_dir, study)]
         read_only.append(package_links_path(trainer_dir))
 
     boundary = _dataset_boundary([config], study.task.data, trainer_dir)

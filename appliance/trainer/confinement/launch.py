@@ -6,6 +6,8 @@ import os
 import pwd
 import subprocess
 import sys
+import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -21,6 +23,8 @@ from appliance.trainer.confinement.landlock_rules import LandlockRules
 from appliance.trainer.confinement.unit_client import Unit, UnitProcess, has_launcher
 from appliance.trainer.confinement.view import Access, resolve_view
 
+_THREAD_EXIT_TIMEOUT_S = 0.5
+_THREAD_POLL_INTERVAL_S = 0.005
 _ALLOW_REMEDY = "let all approved code read all datasets, with allow_unconfined_code = true in [trainer] of node.toml"
 
 log = logging.getLogger(__name__)
@@ -67,7 +71,7 @@ def spawn(
 ) -> subprocess.Popen[bytes]:
     """Like ``subprocess.Popen``, within a boundary if there is one. Raises OperatorError and OSError.
 
-    ``environment`` must lead Python to this package. ``user`` is who the process becomes in its ``preexec_fn``.
+    ``user`` is who the process becomes in its ``preexec_fn``.
     """
     if boundary is not None and has_landlock():
         return _spawn_with_landlock(boundary, command, environment, user, options)
@@ -135,7 +139,31 @@ def _spawn_with_landlock(
 
 def confine_this_thread(boundary: Boundary) -> None:
     """Confine this thread for good, with the threads and processes that it starts. This needs Landlock."""
-    os.environ.update(_enforce(boundary, os.environ))
+    variables = _enforce(boundary, os.environ)
+    os.environ.update(variables)
+    if "TMPDIR" in variables:
+        tempfile.tempdir = None
+
+
+def confine_this_process(boundary: Boundary) -> bool:
+    """Apply a boundary for good. Return False if that needs ``execute``. Raises UnconfinedError."""
+    if not can_confine():
+        require_confinement(boundary)
+        return True
+    if not has_landlock() or not _is_only_thread():
+        return False
+    confine_this_thread(boundary)
+    return True
+
+
+def _is_only_thread() -> bool:
+    """A thread that has just been joined may need a moment to disappear."""
+    deadline = time.monotonic() + _THREAD_EXIT_TIMEOUT_S
+    while len(os.listdir("/proc/self/task")) > 1:
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(_THREAD_POLL_INTERVAL_S)
+    return True
 
 
 def _enforce(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, str]:

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+import appliance
 from appliance.common.errors import OperatorError
 from appliance.system.file_identity import resolve
 from appliance.system.socket_auth import peer_pid
@@ -26,7 +27,10 @@ from appliance.trainer.programs.process_usage import Usage
 
 TIMEOUT_S = 60.0
 _QUERY_TIMEOUT_S = 10.0
-_PROXY = "appliance.trainer.confinement.unit_proxy"
+_START_PROXY = (
+    "import sys; sys.path.append(sys.argv.pop(1)); from appliance.trainer.confinement.unit_proxy import main; main()"
+)
+"""The proxy has the environment of the command, which may be meant for another Python."""
 
 
 def has_launcher() -> bool:
@@ -82,7 +86,8 @@ class Unit:
     def proxy_command(self, command: Sequence[str], *, signals_group: bool) -> list[str]:
         """Return the command that runs ``command`` in the unit. Signals reach its process, or its process group."""
         target = "group" if signals_group else "process"
-        return [sys.executable, "-P", "-S", "-m", _PROXY, *map(str, self.descriptors), target, *command]
+        product = str(Path(appliance.__file__).parents[1])
+        return [sys.executable, "-I", "-S", "-c", _START_PROXY, product, *map(str, self.descriptors), target, *command]
 
     def close(self) -> None:
         self._proxy_end.close()

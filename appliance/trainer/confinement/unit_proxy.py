@@ -1,6 +1,6 @@
 """Stands in for a process that runs in another systemd unit: it passes on signals, and exits as that process does.
 
-python -m appliance.trainer.confinement.unit_proxy UNIT_FD LAUNCHER_FD group|process COMMAND...
+Its arguments are: UNIT_FD LAUNCHER_FD group|process COMMAND...
 
 The process gets this one's environment, working directory and descriptors. It needs only the standard library.
 """
@@ -65,7 +65,3 @@ def _wait(unit: socket.socket, launcher: socket.socket) -> int:
 
     is_ended_by_launcher, _, _ = select.select([launcher], [], [], 0)
     return -signal.SIGTERM if is_ended_by_launcher else -signal.SIGKILL
-
-
-if __name__ == "__main__":
-    main()

@@ -2,6 +2,7 @@
 
 A manifest shows that the trainer has created the directory, and lists what it has unpacked. A lock on the manifest
 shows that the directory is in use, because several task processes may share one state directory.
+The code can rewrite the manifest, so a link beside the directory confirms its workspace.
 """
 
 import contextlib
@@ -30,7 +31,7 @@ from appliance.trainer.loading.working_copies import (
     select_working_copies,
     stat_fingerprint,
 )
-from appliance.trainer.loading.workspace import add_file, add_link, make_directories, workspace_path
+from appliance.trainer.loading.workspace import WORKSPACES_DIR, add_file, add_link, make_directories, workspace_path
 
 SCRATCH_DIR = "unpacked-bundles"
 """Holds the scratch directories, in the trainer's state directory."""
@@ -105,6 +106,7 @@ class ScratchDirectory:
                 code=self.code.name, workspace=relative_workspace, files=files, working_copies=copies
             )
 
+            _seal_path(self.path).symlink_to(relative_workspace)
             write_fully(self._manifest_file.fileno(), msgspec.json.encode(self._manifest))
             os.fsync(self._manifest_file)
 
@@ -127,7 +129,7 @@ class ScratchDirectory:
         with self._manifest_file:
             is_saved = self.save_output()
             if is_saved:
-                shutil.rmtree(self.path, ignore_errors=True)
+                _remove(self.path)
 
 
 def task_scratch_parent(trainer_dir: Path, study: Study) -> Path:
@@ -142,7 +144,8 @@ def package_links_path(trainer_dir: Path) -> Path:
 
 def _find_manifests(parent: Path) -> list[Path]:
     pattern = f"run-*/{_MANIFEST_FILE}"
-    return [*parent.glob(pattern), *parent.glob(f"{_TASK_PREFIX}*/{pattern}")]
+    paths = [*parent.glob(pattern), *parent.glob(f"{_TASK_PREFIX}*/{pattern}")]
+    return [path for path in paths if not path.parent.is_symlink()]
 
 
 def copy_working_files(code: Path, directory: Path) -> None:
@@ -159,11 +162,33 @@ def remove_abandoned(parent: Path) -> None:
             with path.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 manifest = _manifest_decoder.decode(file.read())
-                is_saved = _save_output(path.parent, manifest)
+                is_saved = _is_genuine(path.parent, manifest) and _save_output(path.parent, manifest)
                 if is_saved:
-                    shutil.rmtree(path.parent, ignore_errors=True)
+                    _remove(path.parent)
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             log.debug("%s is in use, or has no valid manifest: %s", path.parent, error)
+
+
+def _seal_path(scratch: Path) -> Path:
+    return scratch.with_name(f".{scratch.name}")
+
+
+def _is_genuine(scratch: Path, manifest: _Manifest) -> bool:
+    """Return whether a manifest names only its own code and workspace. The trainer could reach any other."""
+    if Path(manifest.code).name != manifest.code or manifest.code == "..":
+        return False
+    if scratch.parent.name.startswith(_TASK_PREFIX):  # a task can write beside its directory too
+        name = scratch.parent.name.removeprefix(_TASK_PREFIX)
+        return (scratch / manifest.workspace).resolve() == (scratch.parents[2] / WORKSPACES_DIR / name).resolve()
+
+    seal = _seal_path(scratch)
+    return not seal.is_symlink() or os.readlink(seal) == manifest.workspace  # releases up to 0.8 made none
+
+
+def _remove(scratch: Path) -> None:
+    shutil.rmtree(scratch, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        _seal_path(scratch).unlink()
 
 
 def is_workspace_in_use(parent: Path, workspace: Path) -> bool:
@@ -242,7 +267,7 @@ def _find_output(scratch: Path, manifest: _Manifest) -> Iterator[tuple[Path, Pat
 
 def _walk(directory: Path, exclude: Collection[str] = ()) -> Iterator[Path]:
     """Yield the files and symbolic links, except bytecode. Unlike ``rglob``, it raises if it can't read a directory."""
-    if not directory.exists():
+    if not directory.exists() or directory.is_symlink():
         return
     for path in sorted(directory.iterdir()):
         if path.name in exclude or path.match("__pycache__/*.pyc"):

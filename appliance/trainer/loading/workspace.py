@@ -10,7 +10,7 @@ from pathlib import Path
 
 from appliance.protocol.bundle import LISTING_FILE
 from appliance.protocol.study import Study
-from appliance.system.files import fsync_directory, write_atomically
+from appliance.system.files import fsync_directory, open_without_link, write_atomically
 
 WORKSPACES_DIR = "programs"
 CHECKPOINT_DIR = "checkpoint"
@@ -25,11 +25,12 @@ def workspace_path(trainer_dir: Path, study: Study) -> Path:
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
 
 
-def cache_path(trainer_dir: Path, study: Study) -> Path:
-    """Return a task's ``cache``. A task with its own code may store rows there, so each dataset has another."""
-    if study.task.is_built_in:
-        return trainer_dir / CACHE_DIR
-    return trainer_dir / CACHE_DIR / "datasets" / study.task.data
+def cache_path(trainer_dir: Path, study: Study, *, has_other_datasets: bool = False) -> Path:
+    """Return a task's ``cache``. Its code may store rows there, so each of several datasets gets one, and keeps it."""
+    separate = trainer_dir / CACHE_DIR / "datasets" / study.task.data
+    if not study.task.is_built_in and (has_other_datasets or os.path.isdir(separate)):
+        return separate
+    return trainer_dir / CACHE_DIR
 
 
 def kept_state_path(trainer_dir: Path, study: Study) -> Path:
@@ -116,7 +117,7 @@ def _is_saved(workspace: Path, path: Path) -> bool:
 
 
 def _record_as_saved(workspace: Path, path: Path) -> None:
-    with (workspace / SAVED_OUTPUT_FILE).open("ab") as file:
+    with open(workspace / SAVED_OUTPUT_FILE, "ab", opener=open_without_link) as file:
         file.write(_identity(path) + b"\n")
 
 

@@ -101,6 +101,11 @@ class BackgroundTrainer:
             return False
         return True
 
+    def end_thread(self) -> None:
+        """End the thread, which must have stopped. The next ``start`` creates another."""
+        self._executor.shutdown()
+        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="local-model")
+
     def mark_clean_exit(self) -> None:
         """Record a deliberate process exit, so that it does not count as a crash of local-only training."""
         with contextlib.suppress(ApplianceError):

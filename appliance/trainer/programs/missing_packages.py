@@ -12,6 +12,8 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.task_types.registry import task_type
+from appliance.trainer.confinement import launch
+from appliance.trainer.confinement.boundary import Boundary
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
 from appliance.trainer.programs.package_versions import describe_absent
@@ -48,24 +50,36 @@ class MissingPackages(Struct, frozen=True):
 _missing_decoder = msgspec.json.Decoder(MissingPackages)
 
 
-def run_probe(python: str, data: Data, request: object, *options: str) -> bytes:
+def run_probe(python: str, data: Data, request: object, *options: str, boundary: Boundary | None = None) -> bytes:
     """Return the probe's JSON. Raises OSError or SubprocessError."""
-    output = subprocess.run(  # noqa: S603 - the operator's own Python
-        [python, probe.__file__, *options],
-        input=json.dumps(request).encode(),
-        env=inherited_environment() | dataset_variables(data, python),
-        capture_output=True,
-        timeout=PROBE_TIMEOUT_S,
-        check=True,
-    ).stdout
+    command = [python, probe.__file__, *options]
+    environment = inherited_environment() | dataset_variables(data, python)
+    pipe = subprocess.PIPE
+    with launch.spawn(boundary, command, environment, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL) as process:
+        try:
+            output, _ = process.communicate(json.dumps(request).encode(), PROBE_TIMEOUT_S)
+        finally:
+            process.kill()
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
+
     _, _, last_line = output.rpartition(b"\n")
     return last_line
 
 
 def find_missing_packages(
-    python: str, task: TaskSettings, bundle: Bundle | None, data: Data | None = None, libraries: str = ""
+    python: str,
+    task: TaskSettings,
+    bundle: Bundle | None,
+    data: Data | None = None,
+    libraries: str = "",
+    *,
+    boundary: Boundary | None = None,
 ) -> MissingPackages:
-    """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs."""
+    """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs.
+
+    A package can run code when its interpreter starts, to which ``boundary`` applies.
+    """
     python = python or sys.executable
     data = data or Data()
     runs_program = task_type(task).runs_program
@@ -79,7 +93,7 @@ def find_missing_packages(
     key = f"data.{task.data}.python" if data.python else "trainer.python"
 
     try:
-        missing = _missing_decoder.decode(run_probe(python, data, request))
+        missing = _missing_decoder.decode(run_probe(python, data, request, boundary=boundary))
     except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
         if isinstance(error, OSError):
             reason = error.strerror

@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 from typing import IO
 
+from appliance.system.files import open_without_link
 from appliance.trainer.programs.echo import Echo
 
 LOG_FILE = "program-output.log"
@@ -53,7 +54,7 @@ class OutputLog:
 
     def _append(self, chunk: bytes) -> None:
         try:
-            with self._path.open("ab") as file:
+            with open(self._path, "ab", opener=open_without_link) as file:
                 file.write(chunk)
                 size = file.tell()
             if size >= MAX_LOG_BYTES:

@@ -55,7 +55,10 @@ class Program:
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
         if site.boundary is not None:
             launch.require_confinement(site.boundary)
-        packages = find_missing_packages(site.python, study.task, bundle, site.data)
+            prepare_directories(site.boundary.trainer_dir, *site.boundary.own_directories)
+        names_packages = study.task.requirements or study.task.packages
+        probe_boundary = site.boundary if names_packages else None
+        packages = find_missing_packages(site.python, study.task, bundle, site.data, boundary=probe_boundary)
         if packages.errors:
             raise packages.to_error(study.task)
         require_unpinned(site.data.links or {}, study.task.files)
@@ -142,7 +145,6 @@ class Program:
 
         boundary = self.boundary
         if boundary is not None:
-            prepare_directories(boundary.trainer_dir, *boundary.own_directories)
             boundary = boundary.with_directory(self._directory.path)
 
         uses_terminal = stdin == STDIN

@@ -10,6 +10,7 @@ import msgspec
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.site.client import Site
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome
+from appliance.system.files import open_without_link
 from appliance.trainer.flower.exchange_files import server_folder
 from appliance.trainer.flower.outcome import describe_outcome
 from appliance.trainer.loading.workspace import workspace_path
@@ -108,8 +109,10 @@ class ServerApps:
         program, _ = self._runner.prepare(site, followed.study)
         self._server_apps[followed.id] = _ServerApp(program=program, starts=starts)
 
+        if folder.is_symlink():  # the study's code has made it, and this process is not confined
+            folder.unlink()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with (folder / "server-app.log").open("wb") as output:
+        with open(folder / "server-app.log", "wb", opener=open_without_link) as output:
             program.start(["appliance.trainer.flower.follower", followed.id], folder, self._runner.socket, output)
 
     def _close_server_app(self, start_id: str) -> None:

@@ -51,6 +51,7 @@ for income in {{0..599}}; do
 done >>{DATA}
 chown {TRAINER}: {DATA}
 chmod 0600 {DATA}
+install -d -o {TRAINER} {TRAINER_STATE}/probes
 # Else the test of the watchdog would take three quarters of a minute.
 mkdir /etc/systemd/system/{TRAINER}.service.d
 printf '[Service]\\nWatchdogSec=6\\nRestartSec=1\\n' >/etc/systemd/system/{TRAINER}.service.d/soon.conf
@@ -115,7 +116,7 @@ def make(data, options, folder):
     found = [tried(lambda a=a: socket.create_connection(a, 2)) for a in addresses]
     found += [tried(Path(file).read_bytes) for file in ("{PKI}/node.key", "{STATE}/tokens.seed")]
     found += [tried(lambda: socket.socket(socket.AF_UNIX).connect("{STATE}/operator.sock"))]
-    Path("{TRAINER_STATE}/found").write_text("\\n".join(found))
+    Path("{TRAINER_STATE}/probes/found").write_text("\\n".join(found))
     rows = torch.randn(200, 5, 4)
     samples = Samples(rows, (rows.sum((1, 2)) > 0).long())
     return Spy(samples, samples)
@@ -243,7 +244,7 @@ def test_task_cannot_reach_network_or_read_keys(site: HardenedGuest, lab: Lab) -
     train_single_node(site, "--task spy:make --task-folder /opt/tasks")
     assert site.can_connect("127.0.0.1", 7000), "the port must be reachable from outside the trainer"
     assert site.can_connect(lab.guests[0], 22)
-    outcomes = site.run(f"cat {TRAINER_STATE}/found").splitlines()
+    outcomes = site.run(f"cat {TRAINER_STATE}/probes/found").splitlines()
     assert len(outcomes) == 6
     assert "DONE" not in outcomes, outcomes
     report(

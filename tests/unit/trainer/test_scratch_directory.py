@@ -102,3 +102,28 @@ def test_programs_own_file_keeps_its_name_and_saved_links_keep_their_targets(tmp
     expected = {"model.pt": "checkpoint", "model.1.pt": "export", "best.pt": "export", "runs/log": "log"}
     assert read(tmp_path / "workspace") == expected
     assert (tmp_path / "workspace/latest/log").read_text() == "log"
+
+
+def test_code_directory_that_became_a_link_is_not_saved(tmp_path):
+    write(tmp_path / "other-dataset", {"rows.csv": "hidden"})
+    scratch = start(tmp_path)
+    scratch.code.rename(scratch.temporary / "moved")
+    scratch.code.symlink_to(tmp_path / "other-dataset")
+
+    scratch.close()
+
+    assert not (tmp_path / "workspace" / "rows.csv").exists()
+
+
+def test_abandoned_directory_is_not_saved_where_a_rewritten_manifest_says(tmp_path):
+    scratch = start(tmp_path)
+    write(scratch.code, {"ledger.json": "forged"})
+    manifest = scratch.path / ".p2pfl-node.json"
+    forged = manifest.read_text().replace("../workspace", "../privacy")
+    manifest.unlink()
+    manifest.write_text(forged)
+
+    remove_abandoned(tmp_path / "scratch")
+
+    assert not (tmp_path / "privacy").exists()
+    scratch.close()

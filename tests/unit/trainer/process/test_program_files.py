@@ -48,7 +48,7 @@ class ScriptSite:
         self.starts += 1
         scratch = self.root / "runs" / str(self.starts) / "tmp"
         scratch.mkdir(parents=True)
-        self.program = SimpleNamespace(scratch=scratch, variables={}, pid=None)
+        self.program = SimpleNamespace(scratch=scratch, variables={}, find_writable_files=set)
         watch = DatasetWatch("rows", lambda: {"rows": self.dataset})
         self.data = ProgramData(self.root / "trainer", ORDER, watch, repeated=self.repeated)
         self.data.follow(self.program, claims=0, is_restarted=is_restarted)

@@ -173,7 +173,7 @@ def test_script_of_a_variant_is_prepared_only_with_the_data_of_its_original(
     site.__exit__.return_value = False
     with (
         mock.patch.object(DatasetWatch, "wait_for_export"),
-        mock.patch.object(ProgramRunner, "_kill_orphans"),
+        mock.patch("appliance.trainer.programs.runner.kill_descendants"),
         mock.patch("appliance.trainer.programs.runner.info_decoder"),
     ):
         runner.run(site, script_order("--lr 0.03"))
