@@ -118,7 +118,8 @@ def record(probe):
         "writable": [str(path) for path in (module, module.with_name("new.pth")) if can_write(path)],
         "interfaces": [name for _, name in socket.if_nameindex() if name in ("lo", "eth0")],
     }
-    (Path.home() / f"probe-{probe.VERSION}.json").write_text(json.dumps(seen))
+    (Path.home() / ".cache").mkdir(exist_ok=True)
+    (Path.home() / ".cache" / f"probe-{probe.VERSION}.json").write_text(json.dumps(seen))
 """
 LOAD_ADAPTER = """
 import torch
@@ -313,7 +314,7 @@ def test_analyst_loads_the_adapter_with_peft(project):
 
 
 def test_script_has_no_network_and_cannot_change_its_environment(project):
-    for seen in map(json.loads, project.at_each(f"cat {TRAINER_STATE}/probe-1.0.json")):
+    for seen in map(json.loads, project.at_each(f"cat {TRAINER_STATE}/.cache/probe-1.0.json")):
         assert seen.pop("module").startswith(f"{PREPARED}/environments/")
         assert seen == {"user": TRAINER, "writable": [], "interfaces": ["lo"]}
 
@@ -342,7 +343,7 @@ def test_further_study_with_another_version_takes_at_most_three_commands(project
     project.as_analyst("timeout 600 p2pfl-node study wait further")
 
     assert project.admin_commands <= 3
-    assert project.at_each(f"ls {TRAINER_STATE}/probe-*.json | wc -l") == ["2"] * 3
+    assert project.at_each(f"ls {TRAINER_STATE}/.cache/probe-*.json | wc -l") == ["2"] * 3
     assert project.at_each(f"find {PREPARED}/environments -name probe.py | wc -l") == ["2"] * 3
     assert project.at_each(f"find {PREPARED}/weights -name model.safetensors | wc -l") == ["1"] * 3
     report(f"a further study took the administrator {project.admin_commands} commands for all sites")

@@ -36,6 +36,7 @@ def sites(tmp_path_factory):
 def start(site, name, *, is_bundle):
     """Load a task that starts a daemon; return the study, the daemon's /proc entry and the task process's ID."""
     folder = site.imported.parent
+    (folder / "pids").touch()
     source = TASK + f"os.system('setsid sleep 120 & echo $! $PPID >{folder}/pids')\n"
     if is_bundle:
         bundle = Bundle({f"{name}.py": source})

@@ -36,7 +36,7 @@ import pathlib
 import torch
 from appliance.trainer.task import Samples, Task
 
-(pathlib.Path(__file__).parent / "imported").touch()
+(pathlib.Path(__file__).parent / "imported").write_text("yes")
 
 class Line(Task):
     name, classes = "line", 2
@@ -77,6 +77,7 @@ class TrainerProcess:
         file.write_text(template.render(config))
         (directory / "line_of_ours.py").write_text(TASK)
         self.imported = directory / "imported"
+        self.imported.touch()  # confined code can create no file in a directory above the trainer's
         self.approvals = Approvals(file.parent, "ask")
         task = TaskSettings("line_of_ours:make", code=code_digest("line_of_ours:make", directory))
         self.study = Study("line", task=task, training=Training(epochs=20, batch_size=10, learning_rate=0.1))
@@ -137,10 +138,10 @@ def test_trainer_enforces_approval_independently_of_node(trainer: TrainerProcess
     """The node may be compromised, so the trainer does not trust its orders (invariant 13)."""
     with pytest.raises(OperatorError, match=NOT_APPROVED):
         trainer.execute("first")
-    assert not trainer.imported.exists(), "no code of the study ran"
+    assert not trainer.imported.read_text(), "no code of the study ran"
     trainer.approvals.add(trainer.study, "alice")
     base = trainer.store_model(trainer.execute("first"))
-    assert trainer.imported.exists()
+    assert trainer.imported.read_text()
     longer = msgspec.structs.replace(trainer.study, training=Training(epochs=10_000_000, batch_size=10))
     with pytest.raises(OperatorError, match=NOT_APPROVED):
         trainer.execute("train", base, longer)
