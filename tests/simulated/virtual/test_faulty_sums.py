@@ -12,7 +12,7 @@ from appliance.federation.studies.state import PAUSED_AFTER_FAILURES
 from appliance.protocol.model_metadata import Norms
 from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.secagg_messages import MaskedRanges, Ranges, SharesMissing, SharesStored
-from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.earlier_release import running_earlier
 from tests.simulated.virtual.loop import on_virtual_time
@@ -188,8 +188,9 @@ async def test_false_metrics_of_one_site_do_not_choose_best_model(tmp_path):
 
 
 @on_virtual_time
-async def test_update_times_100_is_limited(tmp_path):
-    async with running(tmp_path, nodes=4, privacy=SHARED, rounds=rounds(1)) as cluster:
+async def test_update_times_100_is_limited_if_the_study_asks_for_it(tmp_path):
+    limit = Aggregation(norm_limit=True)
+    async with running(tmp_path, nodes=4, privacy=SHARED, aggregation=limit, rounds=rounds(1)) as cluster:
         await all_up(cluster)
         scale_updates(cluster, "node2", 100.0)
         await wait_for_end(cluster)
