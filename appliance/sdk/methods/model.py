@@ -89,6 +89,8 @@ def training_facts(study: Study) -> Iterator[Fact]:
             if study.privacy.epsilon is not None:
                 yield "Private training", "DP-SGD: each site clips the gradient of each row, and adds Gaussian noise"
         yield "Aggregation", _describe_aggregation(study.aggregation)
+        if study.privacy.hides_row_counts:
+            yield "Weights of the sites", "their numbers of training samples, each rounded down to hide it"
     yield "Selection", _describe_selection(study)
 
 
