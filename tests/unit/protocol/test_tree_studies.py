@@ -19,10 +19,13 @@ def study(**changes):
     ("changes", "key"),
     [
         ({}, ""),
-        ({"privacy": {"trusted_sites": True}}, ""),
-        ({"privacy": {}}, "privacy.exchange"),
+        ({"privacy": {"exchange": "sealed", "trusted_sites": True}}, ""),
+        ({"privacy": {"exchange": "sealed"}}, "privacy.exchange"),
         ({"privacy": {"exchange": "sum", "epsilon": 4}}, "privacy.epsilon"),
-        ({"privacy": {"trusted_sites": True}, "delivery": {"compression": "int8"}}, "delivery.compression"),
+        (
+            {"privacy": {"exchange": "sealed", "trusted_sites": True}, "delivery": {"compression": "int8"}},
+            "delivery.compression",
+        ),
         ({"rounds": {}}, "rounds.last"),
         ({"rounds": {"last": 3}}, "rounds.last"),
         ({"aggregation": {"strategy": "fedadam"}}, "aggregation.strategy"),
