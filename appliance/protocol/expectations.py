@@ -54,9 +54,12 @@ class Expectation(Section, frozen=True):
         return " ".join(parts)
 
 
-def has_range(expect: Mapping[str, Mapping[str, object]]) -> bool:
-    """Return whether the key ``expect`` of a valid study, as it is written, bounds any column."""
-    return any("from" in entry or "to" in entry for entry in expect.values())
+def has_range(expect: object) -> bool:
+    """Return whether a study's key ``expect`` bounds any column. A study under review may have any value there."""
+    if not isinstance(expect, dict):
+        return False
+    entries = [entry for entry in expect.values() if isinstance(entry, dict)]
+    return any("from" in entry or "to" in entry for entry in entries)
 
 
 def describe_expectations(expectations: Mapping[str, Expectation]) -> str:

@@ -40,7 +40,7 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
                 "after can reveal the changed rows."
             )
         yield "If no other site evaluates the model, the overall metrics are this site's own."
-        if study.task.is_built_in and has_range(study.task.options.get("expect") or {}):
+        if study.task.is_built_in and has_range(study.task.options.get("expect")):
             yield RANGE_RISK
     if study.rounds.uses_unseen_rows:
         yield "Comparing two evaluations of one model can reveal the rows that only one of them uses."

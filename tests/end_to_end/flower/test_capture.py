@@ -34,9 +34,9 @@ def run(folder, *arguments):
     return done.returncode, " ".join((done.stdout + done.stderr).split())
 
 
-def new(folder, case, *options, python=OLDEST):
+def new(folder, case, *options, python=OLDEST, source=CASES):
     sites = [part for site in "abcd" for part in ("--site", site)]
-    app = "--flower", CASES, "--python", python, *run_config_option({"case": case})
+    app = "--flower", source, "--python", python, *run_config_option({"case": case})
     return run(folder, "study", "new", "app", *app, *sites, *options)
 
 
@@ -85,7 +85,7 @@ def new_from_copy(folder, last_line, *options):
     app = shutil.copytree(CASES, folder / "source", dirs_exist_ok=True)
     with (app / "regression_server.py").open("a") as file:
         file.write(f"    {last_line}\n")
-    return new(folder, "FedAvg", "--flower", app, *options)
+    return new(folder, "FedAvg", *options, source=app)
 
 
 def test_app_that_saves_to_an_absolute_path_is_recorded_and_leaves_the_file_unchanged(tmp_path):

@@ -30,10 +30,10 @@ def test_recording_sees_the_pinned_file_and_names_the_option_without_it(tmp_path
     with (app / "regression_server.py").open("a") as file:
         file.write(LOADING)
 
-    status, output = new(tmp_path, "FedAvg", "--flower", app)
+    status, output = new(tmp_path, "FedAvg", source=app)
     assert (status, "--weights" in output) == (1, True), output
 
-    status, output = new(tmp_path, "FedAvg", "--flower", app, "--weights", app / "pretrained.npy")
+    status, output = new(tmp_path, "FedAvg", "--weights", app / "pretrained.npy", source=app)
     assert status == 0, output
     assert load_study(tmp_path / "app.toml").task.files == {"pretrained.npy": compute_digest(content)}
     assert (app / "pretrained.npy").read_bytes() == content
@@ -48,7 +48,7 @@ def test_initial_model_and_clients_find_pinned_and_bundled_files_by_relative_pat
             file.write(RELATIVE_PATHS)
 
     one_round = run_config_option({"case": "FedAvg", "rounds": 1})
-    status, output = new(tmp_path, "FedAvg", "--flower", app, "--weights", app / "pretrained.bin", *one_round)
+    status, output = new(tmp_path, "FedAvg", "--weights", app / "pretrained.bin", *one_round, source=app)
     assert status == 0, output
 
     study = tmp_path / "app.toml"

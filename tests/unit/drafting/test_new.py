@@ -50,7 +50,8 @@ def write_table(columns, path="t.csv", **dialect):
 
 def new(*options, data="t.csv"):
     """Return the generated task options, and the output on one line."""
-    result = run("study", "new", "s", "--label", "y", "--data", data, *options)
+    label = () if "--label" in options else ("--label", "y")
+    result = run("study", "new", "s", *label, "--data", data, *options)
     return load_study(Path("s.toml")).task.options, " ".join(result.output.split())
 
 

@@ -59,13 +59,14 @@ async def _model(config, *arguments, columns="80"):
 
 
 @pytest.mark.parametrize(("alias", "version"), [("best", 2), ("latest", 3)])
-async def test_alias_selects_the_version_of_the_default_study_everywhere(config, tmp_path, alias, version):
+async def test_alias_selects_the_version_of_the_study_everywhere(config, tmp_path, alias, version):
     out = tmp_path / "model.safetensors"
-    result = await _model(config, "export", alias, "--out", out)
+    assert (await _model(config, "export", alias, "--out", out)).exit_code == 1, "the cluster has several studies"
+    result = await _model(config, "export", alias, "--study", "digits", "--out", out)
     assert f"version {version} (the {alias} of digits)" in result.stdout
     assert out.read_bytes() == WEIGHTS[version]
     assert json.loads(out.with_name(out.name + ".json").read_text())["version"] == version
-    assert f"version {version} (" in (await _model(config, "diff", 1, alias)).stdout
+    assert f"version {version} (" in (await _model(config, "diff", 1, alias, "--study", "digits")).stdout
     assert (await asyncio.to_thread(Node(config).weights, "digits", alias))["w"][0] == version + 1
     assert await asyncio.to_thread(Node(config).site_results, "digits", alias) == []
     connector = aiohttp.UnixConnector(str(config.parent / "state" / SOCKET_NAME))
@@ -76,13 +77,13 @@ async def test_alias_selects_the_version_of_the_default_study_everywhere(config,
 
 async def test_rollback_sends_the_number_of_the_best_version_and_only_for_the_active_study(config, fake):
     assert (await _model(config, "rollback", "best", "--study", "earlier")).exit_code == 1
-    assert "version 2 (the best of digits)" in (await _model(config, "rollback", "best")).stdout
+    assert "version 2 (the best of digits)" in (await _model(config, "rollback", "best", "--study", "digits")).stdout
     connector = aiohttp.UnixConnector(str(config.parent / "state" / SOCKET_NAME))
     async with aiohttp.ClientSession(connector=connector) as client:
         for version, status in (("best", 204), ("worst", 400)):
             async with client.post("http://n/v1/requests", json={"type": "RollBack", "version": version}) as reply:
                 assert reply.status == status
-    assert fake.requests == [RollBack(2)] * 2
+    assert fake.requests == [RollBack(2, study="digits"), RollBack(2)]
 
 
 async def test_rollback_of_a_finished_default_study_can_not_hit_one_that_trains_next(config, fake):
