@@ -22,7 +22,9 @@ from p2pfl_node import Site
 
 control = pathlib.Path({control!r})
 for work in Site().work(initial={{"w": np.zeros(2, np.float32)}}):
-    while "P2PFL_SIMULATION" not in os.environ and work.round and not (control / "continue").exists():
+    is_round = os.path.exists("passed") and "P2PFL_SIMULATION" not in os.environ  # the first pass is only a trial
+    pathlib.Path("passed").touch()
+    while is_round and not (control / "continue").exists():
         (control / "waits").touch()
         time.sleep(0.05)
     rows = open(os.environ["P2PFL_DATA"]).read()

@@ -26,19 +26,36 @@ printf '[data.%s]\\npath = "%s"\\n' visits /srv/data/visits psychiatry /srv/data
 systemctl start p2pfl-node
 """
 DROP_IN = f"/etc/systemd/system/{TRAINER}.service.d/landlock.conf"
-WITHOUT_LANDLOCK = "[Service]\nSystemCallFilter=~444 445 446 landlock_create_ruleset\n"
+WITHOUT_LANDLOCK = "[Service]\nSystemCallFilter=~landlock_create_ruleset\n"
 FINDS_LANDLOCK = "\nimport ctypes\nassert (ctypes.CDLL(None).syscall(444, 0, 0, 1) > 0) == {expected}\n"
 WAITS = f"""
 import numpy as np, time
 from p2pfl_node import Site
 
 for work in Site().work(initial={{"w": np.zeros(2, np.float32)}}):
-    while "P2PFL_SIMULATION" not in os.environ and work.round and not os.path.exists("/srv/store/continue"):
+    is_round = os.path.exists("passed") and "P2PFL_SIMULATION" not in os.environ  # the first pass is only a trial
+    pathlib.Path("passed").touch()
+    while is_round and not os.path.exists("/srv/store/continue"):
         pathlib.Path("waits").write_text(str(os.getpid()))
         time.sleep(0.1)
     assert not opens("{DATA}")
     open("/srv/data/visits/rows").close()
     work.submit({{"w": work.weights["w"] + 1}}, samples=100, metrics={{"loss": 1 / (1 + work.round)}})
+"""
+PRIVATE = """
+import subprocess, sys, torch
+from p2pfl_node import federate, train_private
+
+rows = torch.utils.data.TensorDataset(torch.randn(200, 4), torch.arange(200) % 2)
+assert len(list(torch.utils.data.DataLoader(rows, batch_size=100, num_workers=2))) == 2
+if "P2PFL_SIMULATION" not in os.environ:
+    pathlib.Path("rank.py").write_text("import torch.distributed as d; d.init_process_group('gloo'); d.barrier()")
+    subprocess.run([sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "rank.py"], check=True)
+
+model = torch.nn.Linear(4, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for _ in federate(model, lambda: {"loss": 1.0}, train_samples=200, val_samples=50, keep=[optimizer], epochs=2):
+    train_private(model, optimizer, rows, torch.nn.functional.cross_entropy, batch_size=20)
 """
 
 
@@ -108,6 +125,19 @@ def test_task_opens_only_its_own_files(node, means):
 
     assert count_units(node) == (means == "systemd")
     report(f"with {means}, a task trains and is exported, and opens no other dataset or workspace")
+
+
+def test_private_script_uses_workers_and_is_charged_in_a_ledger_that_it_cannot_open(node, means):
+    name = f"private-{means}"
+    code = probe(hidden=[LEDGER, f"{TRAINER_STATE}/privacy/visits.json"]) + PRIVATE
+    node.run(f"mkdir /root/{name}; cat >/root/{name}/main.py <<'END'\n{code}\nEND")
+
+    run(node, f"p2pfl-node study new {name} {name}/main.py --data visits --epsilon 8 --batch-size 20 --rounds 2")
+    run(node, f"p2pfl-node study start {name}.toml")
+    wait_until_finished(node, name)
+
+    assert name in node.run(f"cat {TRAINER_STATE}/privacy/visits.json")
+    report(f"with {means}, a private script runs torchrun and a data loader's workers, and is charged")
 
 
 def test_new_export_of_another_dataset_stays_hidden(node, means):
