@@ -27,8 +27,9 @@ for work in Site().work(initial={"w": np.zeros(1)}):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("prepare")
+    (folder / "markers").mkdir()
     for version in ("1.0", "2.0"):
-        marker = f"import pathlib; pathlib.Path({str(folder / 'has-run')!r}).touch()\n"
+        marker = f"import pathlib; pathlib.Path({str(folder / 'markers' / 'has-run')!r}).touch()\n"
         write_wheel(folder / "wheels", "toy", version, files={"toy.pth": marker})
     (folder / "source").mkdir()
     (folder / "source" / "train.py").write_text(SCRIPT)
@@ -51,7 +52,7 @@ def prepare(cluster, name, *options, node="node0"):
 
 
 def test_script_that_waits_for_its_package_trains_after_prepare(cluster):
-    marker = cluster.work_dir / "has-run"
+    marker = cluster.work_dir / "markers" / "has-run"
     cluster.run("study", "new", "one", "source/train.py", "--package", "toy==1.0")
     digest = propose(cluster, "one")
     for options in ([], ["--digest", "0" * 64], ["--digest", digest[:10]]):

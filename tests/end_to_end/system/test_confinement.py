@@ -50,7 +50,8 @@ rows = torch.utils.data.TensorDataset(torch.randn(200, 4), torch.arange(200) % 2
 assert len(list(torch.utils.data.DataLoader(rows, batch_size=100, num_workers=2))) == 2
 if "P2PFL_SIMULATION" not in os.environ:
     pathlib.Path("rank.py").write_text("import torch.distributed as d; d.init_process_group('gloo'); d.barrier()")
-    subprocess.run([sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "rank.py"], check=True)
+    options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+    subprocess.run([sys.executable, "-m", "torch.distributed.run", *options, "rank.py"], check=True)
 
 model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
