@@ -109,7 +109,9 @@ def _start_unit(boundary: Boundary) -> Unit | None:
 
 
 def _unit_environment(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, str]:
-    return {**environment, **sharing_variables(boundary.dataset, boundary.datasets)}
+    variables = {**environment, **sharing_variables(boundary.dataset, boundary.datasets)}
+    variables.pop("JOURNAL_STREAM", None)  # a task then logs to the trainer's standard error, not as another unit
+    return variables
 
 
 def _spawn_with_landlock(

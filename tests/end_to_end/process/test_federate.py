@@ -49,6 +49,7 @@ for epoch in federate(model, evaluate, train_samples=150, val_samples=50, keep=[
 
 @pytest.fixture
 def cluster(tmp_path):
+    (tmp_path / "gates").mkdir()
     with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -58,7 +59,7 @@ def cluster(tmp_path):
 def start(cluster, name):
     (cluster.work_dir / "src").mkdir(exist_ok=True)
     (cluster.work_dir / "src/train.py").write_text(SCRIPT)
-    cluster.run("study", "new", name, "src/train.py", "--rounds", ROUNDS, "--", cluster.work_dir)
+    cluster.run("study", "new", name, "src/train.py", "--rounds", ROUNDS, "--", cluster.work_dir / "gates")
     cluster.run("study", "start", f"{name}.toml")
 
 
@@ -66,7 +67,7 @@ def wait_at_gate(cluster, epoch):
     """Return the processes of all three sites, once they have trained this epoch without submitting it."""
 
     def waiting():
-        pids = [int(path.name.rpartition("-")[2]) for path in cluster.work_dir.glob(f"waiting-{epoch}-*")]
+        pids = [int(path.name.rpartition("-")[2]) for path in cluster.work_dir.glob(f"gates/waiting-{epoch}-*")]
         return pids if len(pids) == 3 else None
 
     return until(waiting, f"all sites in epoch {epoch}", within_s=120, every_s=0.2)
@@ -96,20 +97,20 @@ def test_pause_and_killed_trainer_change_neither_the_rates_nor_the_model(cluster
     assert rates["node2"] == [(str(epoch), str(0.1 * 0.5**epoch)) for epoch in range(ROUNDS)]
 
     for epoch in (2, 4):
-        (cluster.work_dir / f"closed-{epoch}").touch()
+        (cluster.work_dir / f"gates/closed-{epoch}").touch()
     start(cluster, "rough")
 
     wait_at_gate(cluster, 2)
     cluster.run("study", "pause", "rough")
     until(lambda: not cluster.processes("train.py"), "the pause ends the scripts", within_s=60, every_s=0.2)
     assert list(cluster["node1"].config.state.glob("trainer/checkpoint/kept-*/rough-*/round-2"))
-    (cluster.work_dir / "closed-2").unlink()
+    (cluster.work_dir / "gates/closed-2").unlink()
     cluster.run("study", "resume", "rough")
 
     scripts = wait_at_gate(cluster, 4)
     os.kill(parent_of(parent_of(scripts[0])), signal.SIGKILL)  # its subreaper's parent is the trainer's process
     until(lambda: scripts[0] not in cluster.processes("train.py"), "the script ends with its trainer")
-    (cluster.work_dir / "closed-4").unlink()
+    (cluster.work_dir / "gates/closed-4").unlink()
 
     assert outcome(cluster, "rough") == calm
     until(lambda: not list(cluster.folder.glob("*/state/trainer/checkpoint/kept-*/*")), "the state's removal")
