@@ -12,13 +12,18 @@ from click.testing import CliRunner, Result
 from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.cli.main import main
 from appliance.local.simulation.simulation import Simulation
-from appliance.protocol.settings import Aggregation, Data, TaskSettings, Training
+from appliance.protocol.settings import Aggregation, Data, Privacy, TaskSettings, Training
 from appliance.protocol.study import Study
 
 pytestmark = pytest.mark.slow
 
 OPTIONS: dict[str, object] = {"label": "paid", "classes": ["no", "yes"], "numbers": ["income", "debt"], "hidden": [8]}
-LOANS = Study("loans", task=TaskSettings("tabular", "table", options=OPTIONS), training=Training(learning_rate=0.02))
+LOANS = Study(
+    "loans",
+    task=TaskSettings("tabular", "table", options=OPTIONS),
+    training=Training(learning_rate=0.02),
+    privacy=Privacy("sealed"),
+)
 
 
 @pytest.fixture(autouse=True)

@@ -10,6 +10,7 @@ from appliance.federation.rounds.exchange_interfaces import REPLY_TIMEOUT_S, Fin
 from appliance.federation.rounds.participant import Participant
 from appliance.federation.sealed import actions as sealed
 from appliance.protocol.messages import LeaderKeyAnnouncement, ModelProposal, RoundAnnouncement, SealingParameters
+from appliance.protocol.settings import Privacy
 from appliance.protocol.study import Study
 
 BASE = compute_digest(b"m4")
@@ -26,7 +27,7 @@ def new_participant(pending: FinishedUpdate | None, stored: frozenset[Digest], t
     participant = Participant(
         [pending] if pending else [], stored, NOW, transfer=transfer, submitters=create_submitters(transfer)
     )
-    participant.set_study(Study("digits"))
+    participant.set_study(Study("digits", privacy=Privacy("sealed")))
     return participant
 
 

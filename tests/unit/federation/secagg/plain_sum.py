@@ -47,7 +47,8 @@ class PlainSum:
             for number, (weights, rows) in enumerate(updates)
         }
         shares = privacy.shares_site_metrics
-        self.reports = {site: encoder.report() for site, encoder in self.encoders.items() if shares}
+        reports = {site: encoder.report() for site, encoder in self.encoders.items() if shares}
+        self.reports = self.layout.plan.with_min_limits(reports)
 
     def agree(self):
         """Return the agreed ranges."""

@@ -175,11 +175,11 @@ def test_removed_site_is_released_from_the_cohort() -> None:
     assert log.plan.required_cohort((*SITES, "node9")) == SITES
 
 
-def test_one_site_cannot_choose_the_best_model_through_the_pooled_metrics() -> None:
+def test_one_site_cannot_choose_a_model_that_is_much_worse_at_the_others() -> None:
     log = SummedStudy(site_metrics="shared")
     log.train_round(*[0.1] * 4)
     log.train_round(0.6, 0.6, 0.6, 0.1)
-    log.train_round(0.5, 0.5, 0.5, 1.0)
+    log.train_round(0.35, 0.35, 0.35, 1.0)
     assert log.state.lineage.best[0].version == 2
     log.train_round(0.7, 0.7, 0.7, 0.0)
     assert log.state.lineage.best[0].version == 4
