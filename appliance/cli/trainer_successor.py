@@ -27,7 +27,7 @@ def main(request_fd: int) -> NoReturn:
 
     settings = DataSettings(request.file, config)
     settings.reloaded_at = request.reloaded_at
-    follow_writes(config.data.values())
+    follow_writes([request.data])
     setup = create_setup(request.file, config, settings, request.directory, request.trainer_python)
     setup = dataclasses.replace(
         setup, is_auxiliary=request.is_auxiliary, started_for=request.data, boundary=request.boundary

@@ -64,4 +64,7 @@ def _wait(unit: socket.socket, launcher: socket.socket) -> int:
         return status
 
     is_ended_by_launcher, _, _ = select.select([launcher], [], [], 0)
-    return -signal.SIGTERM if is_ended_by_launcher else -signal.SIGKILL
+    if not is_ended_by_launcher:
+        return -signal.SIGKILL
+    sys.stderr.write("The study's code was ended, because a dataset was replaced and must be mounted again.\n")
+    return -signal.SIGTERM

@@ -27,6 +27,8 @@ systemctl start p2pfl-node
 """
 DROP_IN = f"/etc/systemd/system/{TRAINER}.service.d/landlock.conf"
 WITHOUT_LANDLOCK = "[Service]\nSystemCallFilter=~landlock_create_ruleset\n"
+WITH_LANDLOCK = "[Service]\nSystemCallFilter=\nSystemCallFilter=~@privileged\n"
+"""The guests' libseccomp does not know Landlock's calls, so the unit's list of allowed calls can't name them."""
 FINDS_LANDLOCK = "\nimport ctypes\nassert (ctypes.CDLL(None).syscall(444, 0, 0, 1) > 0) == {expected}\n"
 WAITS = f"""
 import numpy as np, time
@@ -70,7 +72,7 @@ def node(site):  # noqa: F811 - the fixture
 @pytest.fixture(scope="module", params=["systemd", "landlock"])
 def means(node, request):
     """Which of the two confines the code."""
-    content = WITHOUT_LANDLOCK if request.param == "systemd" else ""
+    content = WITHOUT_LANDLOCK if request.param == "systemd" else WITH_LANDLOCK
     node.run(f"echo '{content}' >{DROP_IN}; systemctl daemon-reload; systemctl restart {TRAINER}")
     return request.param
 
