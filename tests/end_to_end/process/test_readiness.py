@@ -21,7 +21,8 @@ import csv, os
 import numpy as np
 from p2pfl_node import Site
 
-open(os.environ["P2PFL_DATA"] + ".was-read", "w").close()
+directory, name = os.path.split(os.environ["P2PFL_DATA"])
+open(f"{directory}/read/{name}", "w").close()
 ages = [row["age"] for row in csv.DictReader(open(os.environ["P2PFL_DATA"]))]
 for work in Site().work(initial={"w": np.zeros(2)}):
     work.submit({"w": work.weights["w"] + 1}, samples=len(ages), metrics={"loss": 1.0})
@@ -180,13 +181,14 @@ def test_program_is_tried_only_after_the_approval(cluster):
     source = cluster.work_dir / "source"
     source.mkdir()
     (source / "train.py").write_text(SCRIPT)
+    (cluster.work_dir / "read").mkdir()
     cluster.run("study", "new", "script", "--bundle", source, "--task", "train.py", "--data", "table")
     cluster.run("study", "start", "script.toml")
 
     assert "missing here unknown" in cluster.run("study", "show", "script", node="node3")
     assert "KeyError" in approve(cluster, "script")
     await_kinds(cluster, "script", "dry-run-failed")
-    assert sorted(path.name[:5] for path in cluster.work_dir.glob("*.was-read")) == ["node0", "node3"]
+    assert sorted(path.name[:5] for path in cluster.work_dir.glob("read/*")) == ["node0", "node3"]
 
     write_table(cluster, "node3")
     await_kinds(cluster, "script")
