@@ -12,9 +12,10 @@ import pytest
 
 from appliance.study_setup.study_file import load_study
 from tests.code_blocks import join_continuations
+from tests.end_to_end.process.confined_code import SCRIPT, SCRIPT_SETTINGS, probe, study_file
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, install_script, report
 from tests.end_to_end.system.control import PLAYBOOKS, TOOLS
-from tests.end_to_end.system.guests import CONTROL, sh
+from tests.end_to_end.system.guests import CONTROL, sh, until
 from tests.end_to_end.system.repository import ROOT
 from tests.end_to_end.system.selinux_guest import ADDRESS, FOLDER, RPMS, WHEELS, SelinuxGuest
 
@@ -45,6 +46,20 @@ install -d -o p2pfl-trainer /var/lib/p2pfl-trainer/rows
 sed -e 's,^state = .*,state = "{STATE}",' -e 's,"tls/,"pki/,' \\
     -e 's,^path = .*,path = "/var/lib/p2pfl-trainer/rows",' node0/node.toml >{CONFIGURATION}
 systemctl start p2pfl-node p2pfl-trainer
+"""
+OTHER_DATASET = "/var/lib/p2pfl-trainer/other/rows"
+ADD_DATASET_WITHOUT_LANDLOCK = f"""
+install -d -o p2pfl-trainer $(dirname {OTHER_DATASET})
+install -o p2pfl-trainer /dev/null {OTHER_DATASET}
+install -o p2pfl-trainer /dev/null /var/lib/p2pfl-trainer/rows/rows
+printf '[data.other]\\npath = "%s"\\n' $(dirname {OTHER_DATASET}) >>{CONFIGURATION}
+printf '[Service]\\nSystemCallFilter=~landlock_create_ruleset\\n' >/etc/systemd/system/p2pfl-trainer.service.d/rhel8.conf
+systemctl daemon-reload
+systemctl restart p2pfl-node
+"""
+RUNS_IN_UNIT = """
+assert ":p2pfl_trainer_t:" in pathlib.Path("/proc/self/attr/current").read_text()
+assert "p2pfl-job-" in pathlib.Path("/proc/self/cgroup").read_text()
 """
 PREPARED_SCRIPT = """
 import contextlib
@@ -77,7 +92,8 @@ def banks(guest, tmp_path):
     with contextlib.chdir(tmp_path), contextlib.ExitStack() as stack:
         sh(sys.executable, ROOT / "examples/bank_tables.py")
         tables = [f"--data=table:bank{number}.csv" for number in range(3)]
-        sh(COMMAND, "init", "banks", *tables, f"--host={CONTROL}", f"--host={ADDRESS}", f"--host={CONTROL}")
+        hosts = [f"--host={host}" for host in (CONTROL, ADDRESS, CONTROL)]
+        sh(COMMAND, "init", "banks", *tables, *hosts, "--accept=all")
         for file in Path("banks").glob("*/node.toml"):
             file.write_text(file.read_text().replace("[consensus]\n", SLOW_CONSENSUS))
         guest.upload(Path("banks/node1"), Path("bank1.csv"))
@@ -152,6 +168,35 @@ def test_prepared_script_trains_in_an_environment_that_the_trainer_cannot_write(
         assert not allowed & {"write", "append", "create", "unlink", "rename", "setattr", "add_name"}
     assert guest.run("getenforce") == "Enforcing\n"
     assert _denials(guest) == []
+
+
+def test_script_is_confined_without_landlock_and_the_console_knows_its_users(guest, tmp_path):
+    with contextlib.chdir(tmp_path):
+        for name in ("rows", "src"):
+            Path(name).mkdir()
+        code = probe(hidden=[OTHER_DATASET], usable=["/var/lib/p2pfl-trainer/rows/rows"])
+        Path("src/main.py").write_text(code + RUNS_IN_UNIT + SCRIPT)
+        Path("draft.toml").write_text(study_file("directory", SCRIPT_SETTINGS, rounds=1))
+        sh(COMMAND, "init", "made", "--nodes=1", "--data=rows", "--accept=ask")
+        file = Path("made/node0/node.toml")
+        file.write_text(file.read_text().replace("[consensus]\n", SLOW_CONSENSUS))
+        sh(COMMAND, "study", "new", "confined", "--from=draft.toml", "--bundle=src", f"--config={file}")
+        Path("confined.bundle/.source").unlink()  # a link to src, which scp refuses
+        guest.upload(file.parent, *Path().glob("confined.*"))
+    guest.run(INSTALL_FOR_SCRIPTS + ADD_DATASET_WITHOUT_LANDLOCK)
+
+    guest.run("useradd --groups p2pfl-node steward")
+    request = "curl --silent --output /dev/null --write-out '%{http_code}' http://localhost:7002/v1/status"
+    until(lambda: guest.run(f"runuser -u steward -- {request}", check=False) == "200", "the console", 300)
+    assert guest.run(f"runuser -u nobody -- {request}") == "403"
+
+    log = "journalctl -q -n 80 -u 'p2pfl-*'; grep denied /var/log/audit/audit.log | tail -40"
+    commands = "p2pfl-node study start confined.toml && timeout 900 p2pfl-node study wait confined"
+    output = guest.run(f"({commands}) </dev/null 2>&1 || {{ echo FAILED; {log}; }}")
+    assert "FAILED" not in output, output
+    assert guest.run("getenforce") == "Enforcing\n"
+    # The script's search of /proc is denied, as it should be.
+    assert [record for record in _denials(guest) if 'dev="proc"' not in record] == []
 
 
 def _play(guest, folder, *task_files):
