@@ -222,12 +222,17 @@ class SiteReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     min_limits: Norms = Norms()
 
 
-class LimitedRounds(Struct, frozen=True, forbid_unknown_fields=True):
-    """The rounds in which a site's update was scaled down: their number, and the first and last version of them."""
+class CountedRounds(Struct, frozen=True, forbid_unknown_fields=True):
+    """Some rounds of a study: their number, and the versions of the first and the last."""
 
     count: int
     first: Version
     last: Version
+
+    def __str__(self) -> str:
+        if self.count == 1:
+            return f"1 round (version {self.first})"
+        return f"{self.count:,} rounds (versions {self.first} to {self.last})"
 
 
 SiteReports = Annotated[dict[NodeName, SiteReport], Meta(max_length=1000)]

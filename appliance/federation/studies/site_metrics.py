@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.aggregation.norm_limits import limited_sites
+from appliance.aggregation.norm_limits import large_norms, limited_sites
 from appliance.common.ids import NodeName, Version
 from appliance.common.quorum import max_byzantine
 from appliance.federation.studies.best_model import beats_baseline, is_much_worse
-from appliance.federation.studies.trade_off import has_large_pooled_gain, is_tolerable
+from appliance.federation.studies.trade_off import TradeOff
 from appliance.protocol.metric_noise import MetricNoise
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
-from appliance.protocol.model_metadata import MAX_LOSS, LimitedRounds, Metrics, SiteReport
+from appliance.protocol.model_metadata import MAX_LOSS, CountedRounds, Metrics, SiteReport
 from appliance.protocol.study import Study
 
 RETAINED_REPORTS = 200
@@ -54,13 +54,15 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         untrained: each site's metrics of the untrained initial model.
         peaks: with noisy metrics, each site's best ``reference`` so far.
         limited: the rounds that ``reports`` no longer has in which a site's update was scaled down. From protocol 8.
+        large: all rounds in which a site's update was far larger than the others, and counted in full. From protocol 8.
     """
 
     reports: dict[Version, dict[NodeName, SiteReport]] = {}
     reference: dict[NodeName, Metrics] = {}
     untrained: dict[NodeName, Metrics] = {}
     peaks: dict[NodeName, Metrics] = {}
-    limited: dict[NodeName, LimitedRounds] = {}
+    limited: dict[NodeName, CountedRounds] = {}
+    large: dict[NodeName, CountedRounds] = {}
 
     @property
     def recent(self) -> tuple[dict[NodeName, SiteReport], ...]:
@@ -82,21 +84,26 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         dropped = earlier.reports.keys() - self.reports.keys()
         return replace(self, limited=earlier._count_limited(dropped, study))
 
-    def limited_rounds(self, study: Study) -> dict[NodeName, LimitedRounds]:
+    def with_large_updates(self, base: Version, study: Study) -> "SiteHistory":
+        """Record the very large updates of the round that started from ``base``."""
+        reports = study.of_training_sites(self.reports[base])
+        limited = limited_sites(reports, study.aggregation)
+        large = dict(self.large)
+        for site in sorted(large_norms(reports, study.aggregation).keys() - limited):
+            large[site] = _with_round(large.get(site), version=base + 1)
+        return replace(self, large=large)
+
+    def limited_rounds(self, study: Study) -> dict[NodeName, CountedRounds]:
         """Return all rounds in which the norm limit is known to have acted, by site."""
         return self._count_limited(self.reports, study)
 
-    def _count_limited(self, bases: Collection[Version], study: Study) -> dict[NodeName, LimitedRounds]:
+    def _count_limited(self, bases: Collection[Version], study: Study) -> dict[NodeName, CountedRounds]:
         """Return ``limited`` with the rounds that started from these versions."""
         limited = dict(self.limited)
         for base in sorted(bases):
             reports = study.of_training_sites(self.reports[base])
-            version = base + 1
             for site in limited_sites(reports, study.aggregation):
-                known = limited.get(site, LimitedRounds(count=0, first=version, last=version))
-                first = min(known.first, version)
-                last = max(known.last, version)
-                limited[site] = LimitedRounds(count=known.count + 1, first=first, last=last)
+                limited[site] = _with_round(limited.get(site), version=base + 1)
         return limited
 
     def with_untrained(self, reports: dict[NodeName, SiteReport]) -> "SiteHistory":
@@ -204,14 +211,15 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     def _is_trade_off(self, metrics: dict[NodeName, Metrics], monitored: MetricSpec, votes_needed: int) -> bool:
         """Return whether a model is much better over all sites, and enough sites for a verdict tolerate it."""
-        if not has_large_pooled_gain(metrics, self.reference, monitored):
+        trade_off = TradeOff(metrics, self.reference, monitored)
+        if not trade_off.has_large_gain:
             return False
 
-        evaluations = [self.reference, *map(_site_metrics, self.reports.values())]
+        evaluations = list(map(_site_metrics, self.reports.values()))
         tolerant_sites = 0
-        for site in metrics.keys() & self.reference.keys():
+        for site in trade_off.sites:
             earlier = [by_site[site] for by_site in evaluations if site in by_site]
-            if is_tolerable(metrics[site], earlier, monitored):
+            if trade_off.is_tolerable(site, earlier):
                 tolerant_sites += 1
         return tolerant_sites >= votes_needed
 
@@ -286,6 +294,12 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         last_trusted_index = max(0, len(best_first) - max_faulty - 1)
         typical = best_first[min(median_index, last_trusted_index)]
         return dict.fromkeys(sites, typical) | own_references
+
+
+def _with_round(known: CountedRounds | None, version: Version) -> CountedRounds:
+    if known is None:
+        return CountedRounds(count=1, first=version, last=version)
+    return CountedRounds(count=known.count + 1, first=min(known.first, version), last=max(known.last, version))
 
 
 def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics]:

@@ -220,7 +220,8 @@ def _last_round_gauges(last: LineageEntry) -> Iterator[Metric]:
 def _evaluation_gauges(evaluation: EvaluationView) -> Iterator[Metric]:
     metrics = evaluation.metrics
     yield _gauge("judged_version", "Latest evaluated model version", evaluation.version)
-    if evaluation.coverage == "one":
+    # With the other sites' figures in a published result, the pooled ones would reveal a site's small class.
+    if evaluation.coverage == "one" or evaluation.has_small_class:
         return
 
     # The difference between two rounds would be the count of the site that one of them lacks.

@@ -4,6 +4,8 @@ from collections.abc import Collection
 from datetime import datetime
 from itertools import islice
 
+from msgspec.structs import replace
+
 from appliance.common.absence_reasons import SITE_ABSENCE_TEXTS
 from appliance.common.ids import Digest
 from appliance.federation.storage.evaluations import LocalEvaluation
@@ -48,8 +50,17 @@ def evaluation_view(state: StudyState | None, evaluated: tuple[GlobalModel, Metr
         return None
     model, metrics = evaluated
     displayed, margins = pooled_metrics(state, model, metrics)
-    coverage = "all" if state is None else _find_coverage(state, model)
-    return EvaluationView(version=model.version, metrics=displayed, margins=margins, coverage=coverage)
+    view = EvaluationView(version=model.version, metrics=displayed, margins=margins)
+    if state is None:
+        return view
+    return replace(view, coverage=_find_coverage(state, model), has_small_class=_has_small_class(state, model))
+
+
+def _has_small_class(state: StudyState, model: GlobalModel) -> bool:
+    if state.initial.classes != 2 or state.study.privacy.epsilon is not None:
+        return False
+    reports = state.progress.sites.reports.get(model.version, {})
+    return any(report.metrics is not None and report.metrics.f1 is None for report in reports.values())
 
 
 def _find_coverage(state: StudyState, model: GlobalModel) -> Coverage:

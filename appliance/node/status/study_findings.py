@@ -1,6 +1,6 @@
 """The problems and notes that follow from a study's replicated state, and are therefore the same on every node."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from appliance.aggregation.model_description import unknown_roles_warning
 from appliance.aggregation.norm_limits import large_norms, limited_sites
@@ -39,6 +39,8 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
     for finding in findings:
         # A study may do without metrics on purpose, unless it relies on them to stop.
         is_harmless = finding.kind == table.NO_METRICS.kind and not study.rounds.patience
+        if state.state == "finished" and finding.kind == table.LARGE_UPDATE.kind:
+            continue  # ``_large_update_notes`` has all rounds
         if is_harmless or state.state == "finished":
             notes.append(finding.what)
         else:
@@ -52,6 +54,7 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
             problems.append(finding)
     elif deterioration := _describe_deterioration(state):
         notes.append(deterioration)
+    notes.extend(_large_update_notes(state, problems))
     notes.extend(_report_notes(state, members))
 
     are_roles_known = state.initial.task or state.initial.has_roles
@@ -129,6 +132,17 @@ def _site_problems(state: StudyState) -> Iterator[ProblemView]:
             yield report(table.LARGE_UPDATE, node=site, study=name, version=version, multiple=f"{multiple:,.0f}")
     for site, reason in find_outliers(history, state.study).items():
         yield report(table.METRICS_OUTLIER, node=site, study=name, reason=reason)
+
+
+def _large_update_notes(state: StudyState, problems: Iterable[ProblemView]) -> Iterator[str]:
+    """Name the sites whose updates were very large in any round. Often only the first rounds show that."""
+    current = {problem.node for problem in problems if problem.kind == table.LARGE_UPDATE.kind}
+    for site, rounds in sorted(state.progress.sites.large.items()):
+        if site not in current:
+            yield (
+                f"The update of {site} was far larger than the others in {rounds}, and counted in full. Either its "
+                "data differs from theirs, or it has a fault."
+            )
 
 
 def has_unchanged_weights(state: StudyState) -> bool:

@@ -102,13 +102,7 @@ def _describe_aggregation(settings: Aggregation) -> str:
 
 def describe_norm_limit(limit: NormLimitView) -> str:
     """Return whose updates a norm limit has scaled down, and in which rounds."""
-    parts = []
-    for site, rounds in sorted(limit.sites.items()):
-        if rounds.count == 1:
-            parts.append(f"{site} in 1 round (version {rounds.first})")
-        else:
-            parts.append(f"{site} in {rounds.count:,} rounds (versions {rounds.first} to {rounds.last})")
-
+    parts = [f"{site} in {rounds}" for site, rounds in sorted(limit.sites.items())]
     text = "it scaled down no update"
     if parts:
         text = f"it scaled down the update of {', and of '.join(parts)}, before the aggregation"
@@ -161,4 +155,6 @@ def _describe_selection(study: Study) -> str:
     text = f"the best round on the validation sets, monitoring {study.rounds.watch}"
     if study.privacy.shares_site_metrics:
         text += "; the training sites vote"
+        if not study.has_norm_limit:
+            text += ", and accept a small loss for a large gain at another site"
     return text

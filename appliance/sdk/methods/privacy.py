@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.protocol.guarantee import format_epsilon, with_note
+from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk.views.methods import Fact
 from appliance.sdk.views.studies import StudyDetails
@@ -13,10 +14,24 @@ _EXCHANGE_TEXTS = {
 }
 
 
+def _describe_exchange(details: StudyDetails) -> str:
+    study = details.study
+    if study.privacy.exchange == "sum" and has_too_few_to_hide(details):
+        return f"secure aggregation, which hides nothing among fewer than {MIN_UPDATES} sites"
+    return _EXCHANGE_TEXTS[study.privacy.exchange]
+
+
+def has_too_few_to_hide(details: StudyDetails) -> bool:
+    """Return whether a study is known to have so few sites that each sum shows a site's part."""
+    study = details.study
+    sites = study.training_sites(study.privacy.sites or details.view.initial_sites)
+    return 0 < len(sites) < MIN_UPDATES
+
+
 def privacy_facts(details: StudyDetails) -> Iterator[Fact]:
     """Yield the study's exchange, its shared data and its guarantee."""
     study = details.study
-    yield "Exchange", _EXCHANGE_TEXTS[study.privacy.exchange]
+    yield "Exchange", _describe_exchange(details)
     if study.privacy.trusted_sites:
         yield "Trusted sites", "a round may have one or two sites, so another site can learn a site's update"
 

@@ -7,6 +7,7 @@ from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
 from appliance.protocol.guarantee import IF_SCRIPT_COMPLIES, format_epsilon, with_note
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.sdk.methods.privacy import has_too_few_to_hide
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
 from appliance.sdk.review.shared_data import column_statistics, sends_update
@@ -162,6 +163,8 @@ def _describe_exchange(details: StudyDetails, site: NodeName) -> str:
     study = details.study
     if study.privacy.exchange != "sum":
         return "which the leader reads"
+    if has_too_few_to_hide(details):
+        return "in a sum with too few sites to hide them"
     if study.privacy.trusted_sites or not study.kind.has_model or not sends_update(study, site):
         return "added to those of other sites"
 

@@ -53,7 +53,7 @@ install -d -o p2pfl-trainer $(dirname {OTHER_DATASET})
 install -o p2pfl-trainer /dev/null {OTHER_DATASET}
 install -o p2pfl-trainer /dev/null /var/lib/p2pfl-trainer/rows/rows
 printf '[data.other]\\npath = "%s"\\n' $(dirname {OTHER_DATASET}) >>{CONFIGURATION}
-printf '[Service]\\nSystemCallFilter=~landlock_create_ruleset\\n' >/etc/systemd/system/p2pfl-trainer.service.d/rhel8.conf
+printf '[Service]\\nSystemCallFilter=~landlock_create_ruleset\\n' >/etc/systemd/system/p2pfl-trainer.service.d/old.conf
 systemctl daemon-reload
 systemctl restart p2pfl-node
 """

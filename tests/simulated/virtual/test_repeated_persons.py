@@ -101,6 +101,7 @@ async def test_class_of_few_persons_counts_in_the_total_but_is_in_no_figure_of_i
         await cluster.run(2)
         summary = cluster["node1"].summary("s")
         assert cluster["node1"].status().judged.coverage == "all"
+        assert cluster["node1"].status().judged.has_small_class
 
     assert events - 2 * PERSONS >= 10, "the rows would pass for persons"
     assert (summary.groups[-1].rows, summary.groups[-1].events) == (rows, events)

@@ -69,22 +69,26 @@ def test_kernel_settings_change_only_on_request() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "address", "accept"),
+    ("data", "address", "settings", "accept"),
     [
-        ({"digits": {"source": "digits", "shard": 1, "shards": 5}}, "192.0.2.1", "all"),
-        ({"digits": {"source": "digits"}, "letters": {"path": "/srv/letters"}}, "192.0.2.1", "ask"),
-        ({"visits": {"source": "table", "path": "/srv/visits.csv"}}, "127.example.org", "ask"),
-        ({"visits": {"source": "table", "path": "/srv/visits.csv"}}, "127.0.0.2", "all"),
+        ({"digits": {"source": "digits", "shard": 1, "shards": 5}}, "192.0.2.1", {}, "all"),
+        ({"digits": {"source": "digits"}, "letters": {"path": "/srv/letters"}}, "192.0.2.1", {}, "ask"),
+        ({"visits": {"source": "table", "path": "/srv/visits.csv"}}, "127.example.org", {}, "ask"),
+        ({"visits": {"source": "table", "path": "/srv/visits.csv"}}, "127.0.0.2", {}, "all"),
+        ({"letters": {"path": "/srv/letters"}}, "192.0.2.1", {"studies": {"accept_code": True}}, "all"),
+        ({"digits": {}}, "192.0.2.1", {"studies": {"accept": "ask"}}, "ask"),
+        ({"digits": {}}, "192.0.2.1", {"data": {"letters": {"path": "/srv/letters"}}}, "ask"),
     ],
 )
-def test_real_data_beyond_loopback_needs_approval_by_default(data, address, accept):
-    environment = jinja2.nativetypes.NativeEnvironment()
+def test_real_data_beyond_loopback_needs_approval_by_default(data, address, settings, accept):
+    environment = jinja2.nativetypes.NativeEnvironment(undefined=jinja2.ChainableUndefined)
     environment.filters |= {"bool": bool, "flatten": lambda lists: sum(lists, [])}  # noqa: RUF017 - a few keys
     environment.filters["difference"] = lambda items, others: set(items).difference(others)
     environment.tests["match"] = lambda text, pattern: re.match(pattern, text) is not None
 
     variables = {"p2pfl_node_data": data, "p2pfl_node_addresses": {"node1": "localhost", "node2": address}}
-    for name in ("p2pfl_node_has_only_public_data", "p2pfl_node_is_on_loopback"):
+    variables["p2pfl_node_settings"] = settings
+    for name in ("p2pfl_node_has_only_public_data", "p2pfl_node_is_on_loopback", "p2pfl_node_needs_no_approval"):
         variables[name] = environment.from_string(_read("vars")[name]).render(variables)
     assert environment.from_string(_read("defaults")["p2pfl_node_accept"]).render(variables) == accept
 

@@ -5,7 +5,7 @@ p2pfl_node_engine: p2pfl
 p2pfl_node_join: false
 p2pfl_node_settings: {}
 p2pfl_node_data: {digits: {source: digits}}
-p2pfl_node_accept: "{{ 'all' if p2pfl_node_has_only_public_data | bool or p2pfl_node_is_on_loopback | bool else 'ask' }}"
+p2pfl_node_accept: "{{ p2pfl_node_settings.studies.accept | default('all' if p2pfl_node_needs_no_approval | bool else 'ask') }}"
 p2pfl_node_study: study.toml
 p2pfl_node_version: ""
 p2pfl_node_finalize: false

@@ -50,10 +50,10 @@ argument_specs:
       p2pfl_node_accept:
         type: str
         choices: [all, ask]
-        default: "{{ 'all' if p2pfl_node_has_only_public_data | bool or p2pfl_node_is_on_loopback | bool else 'ask' }}"
+        default: "{{ p2pfl_node_settings.studies.accept | default('all' if p2pfl_node_needs_no_approval | bool else 'ask') }}"
         description:
           - Which studies may use the data on this machine. The default is C(all) if it has only the bundled digits, or if
-            all members are on loopback. Otherwise it is C(ask).
+            all members are on loopback, or with C(studies.accept_code). Otherwise it is C(ask).
           - With C(ask), an operator approves each study on each machine, and also starts the first study manually.
       p2pfl_node_study:
         type: path

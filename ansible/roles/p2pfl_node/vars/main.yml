@@ -7,9 +7,12 @@ p2pfl_node_sysctl_file: /etc/sysctl.d/90-p2pfl-node.conf
 p2pfl_node_first_study: /etc/p2pfl-node/study.toml
 # The bundled digits need only these keys. Any other one may lead to a site's own data.
 p2pfl_node_has_only_public_data: >-
-  {{ p2pfl_node_data.values() | map('list') | flatten | difference(['source', 'shard', 'shards', 'alpha', 'seed', 'epsilon']) | length == 0 }}
+  {{ 'data' not in p2pfl_node_settings and p2pfl_node_data.values() | map('list') | flatten
+     | difference(['source', 'shard', 'shards', 'alpha', 'seed', 'epsilon']) | length == 0 }}
 p2pfl_node_is_on_loopback: >-
   {{ p2pfl_node_addresses.values() | reject('match', '(127([.][0-9]+){3}|::1|localhost)$') | list | length == 0 }}
+p2pfl_node_needs_no_approval: >-
+  {{ p2pfl_node_has_only_public_data | bool or p2pfl_node_is_on_loopback | bool or p2pfl_node_settings.studies.accept_code | default(false) }}
 p2pfl_node_studies: >-
   {{ {'accept': p2pfl_node_accept} | combine({'first': p2pfl_node_first_study} if p2pfl_node_accept == 'all' else {}) }}
 p2pfl_node_largest_clock_offset_s: 30

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.federation.studies.site_metrics import RETAINED_REPORTS, SiteHistory, Vote
-from appliance.protocol.model_metadata import MAX_SAMPLES, LimitedRounds, Metrics, Norms, SiteReport
+from appliance.protocol.model_metadata import MAX_SAMPLES, CountedRounds, Metrics, Norms, SiteReport
 from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
 from appliance.protocol.study import Study
 
@@ -43,7 +43,7 @@ def test_verdict_needs_a_majority_of_the_sites_that_can_compare_and_more_than_f(
 def test_loss_breaks_ties_if_some_site_improves() -> None:
     tied, sites = replace(BEST, loss=0.4), history(*[BEST] * 4)
     assert sites.vote(reports(BETTER, tied, tied, BEST), STUDY, 4).is_better
-    assert not sites.vote(reports(*[replace(BEST, loss=0.49)] * 4), STUDY, 4).is_better
+    assert not sites.vote(reports(tied, tied, tied, tied), STUDY, 4).is_better
 
 
 def test_loss_decides_while_the_monitored_metric_is_constant() -> None:
@@ -127,6 +127,21 @@ def test_small_pooled_gain_does_not_overrule_the_majority():
     assert not history(*[BEST] * 4).vote(current, STUDY, 4).is_better
 
 
+@pytest.mark.parametrize("aurocs", [(None, None, None, None), (0.8, 0.81, 0.2, 0.19), (0.8, 0.72, 0.2, 0.28)])
+def test_site_with_swapped_labels_does_not_select_a_model_by_lowering_the_pooled_loss(aurocs):
+    honest_best, honest, swapped_best, swapped = aurocs
+    sites = history(*[Metrics(0.95, 0.2, 800, auroc=honest_best)] * 3, Metrics(0.05, 3.0, 800, auroc=swapped_best))
+    current = reports(*[Metrics(0.95, 0.28, 800, auroc=honest)] * 3, Metrics(0.05, 1.6, 800, auroc=swapped))
+    assert not sites.vote(current, replace(STUDY, rounds=Rounds(watch="loss")), 4).is_better
+
+
+@pytest.mark.parametrize(("loss", "is_better"), [(1.05, True), (1.5, False)])
+def test_without_a_proportion_the_majority_tolerates_only_a_slightly_higher_loss(loss, is_better):
+    sites = history(*[Metrics(0.0, 1.0, 800)] * 3, Metrics(0.0, 50.0, 800))
+    current = reports(*[Metrics(0.0, loss, 800)] * 3, Metrics(0.0, 20.0, 800))
+    assert sites.vote(current, replace(STUDY, rounds=Rounds(watch="loss")), 4).is_better == is_better
+
+
 def test_tolerated_losses_do_not_add_up():
     sites = history(*[Metrics(0.72, 0.6, 1000)] * 3, UNSERVED)
     current = reports(*[Metrics(0.64, 0.7, 1000)] * 3, SERVED)
@@ -140,7 +155,7 @@ def test_limited_rounds_stay_on_record_when_their_reports_are_dropped():
     for version in range(12):
         sites = sites.with_reports(version, round_, best=2).with_limits_of(sites, LIMITED)
     assert len(sites.reports) == 6
-    assert sites.limited_rounds(LIMITED) == {"node0": LimitedRounds(count=12, first=1, last=12)}
+    assert sites.limited_rounds(LIMITED) == {"node0": CountedRounds(count=12, first=1, last=12)}
 
 
 def test_f_sites_cannot_switch_off_the_vote_by_omitting_metrics() -> None:

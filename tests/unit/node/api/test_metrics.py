@@ -171,3 +171,10 @@ def test_metrics_hold_no_figure_of_a_single_site(node, tmp_path, coverage, expec
     names = {name for name, *_ in scrape(node, tmp_path) if name.startswith(("p2pfl_judged", "p2pfl_evaluation"))}
 
     assert {name.removeprefix("p2pfl_").removeprefix("judged_") for name in names} == expected
+
+
+def test_metrics_omit_the_pooled_figures_if_a_site_has_a_small_class(node, tmp_path):
+    evaluation = EvaluationView(5, Metrics(0.75, 0.5, 300), has_small_class=True)
+    node.state = msgspec.structs.replace(node.state, judged=evaluation)
+
+    assert [name for name, *_ in scrape(node, tmp_path) if name.startswith("p2pfl_judged")] == ["p2pfl_judged_version"]

@@ -11,7 +11,7 @@ from appliance.node.status.data_warnings import DataWarning, data_fault
 from appliance.node.status.study_details import norm_limit_view
 from appliance.node.status.study_findings import has_unchanged_weights, is_without_metrics, study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
-from appliance.protocol.model_metadata import GlobalModel, LimitedRounds, Metrics, Norms, SiteReport
+from appliance.protocol.model_metadata import CountedRounds, GlobalModel, Metrics, Norms, SiteReport
 from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.sdk.methods.builder import describe_methods
@@ -167,6 +167,11 @@ def test_site_with_a_large_update_is_named_although_nothing_limits_it():
     assert [(each.kind, each.node) for each in problems] == [("large-update", "node2")]
     assert norm_limit_view(state) is None
 
+    history = state.progress.sites.with_large_updates(2, state.study)
+    state.progress = Progress(sites=SiteHistory(large=history.large))  # the reports are no longer retained
+    state.state = "finished"
+    assert any("node2" in note for note in study_findings(state, 3)[1])
+
 
 def test_limit_that_acted_in_a_stored_study_without_the_key_is_in_its_methods():
     state = trained()
@@ -174,7 +179,7 @@ def test_limit_that_acted_in_a_stored_study_without_the_key_is_in_its_methods():
     reports = {site: SiteReport(100, None, each) for site, each in norms.items()}
     state.progress = Progress(sites=SiteHistory({1: reports, 2: reports}))
     limit = norm_limit_view(state)
-    assert limit.sites == {"node2": LimitedRounds(count=2, first=2, last=3)}
+    assert limit.sites == {"node2": CountedRounds(count=2, first=2, last=3)}
 
     methods = describe_methods(StudyDetails(study(), state.study, state.digest, "node0", 0.0, norm_limit=limit))
     assert "node2" in dict(methods.model)["Norm limit"]
