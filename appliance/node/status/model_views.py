@@ -57,7 +57,8 @@ def evaluation_view(state: StudyState | None, evaluated: tuple[GlobalModel, Metr
 
 
 def _has_small_class(state: StudyState, model: GlobalModel) -> bool:
-    if state.initial.classes != 2 or state.study.privacy.epsilon is not None:
+    is_binary = state.initial.classes == 2 and not state.initial.is_multi_label
+    if not is_binary or state.study.privacy.epsilon is not None:
         return False
     reports = state.progress.sites.reports.get(model.version, {})
     return any(report.metrics is not None and report.metrics.f1 is None for report in reports.values())
