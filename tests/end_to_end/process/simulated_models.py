@@ -32,6 +32,7 @@ def assert_simulation_equals_cluster(cluster, name) -> str:
         return logs[-1]
 
     with (
+        mock.patch("appliance.jobs.runner.find_boundary", return_value=None),  # confinement needs another process
         mock.patch.object(simulation, "SimulatedLog", create_log),
         mock.patch.object(simulation.Simulation, "gains", return_value=[]),  # it would take longer than the study
     ):
