@@ -558,7 +558,7 @@ def is_much_worse(
         return False
 
     if metric.is_proportion:
-        sampling_error = margin_of_error(best_value, _effective_sample_size(best))
+        sampling_error = margin_of_error(best_value, effective_sample_size(best))
         difference_error = 2**0.5 * sampling_error  # both values have this error
         tolerated_drop = max_drop + difference_error + margin
         return best_value - head_value > tolerated_drop and head.loss > best.loss
@@ -575,7 +575,7 @@ def is_much_worse(
     return head_gain <= 0 and best_gain > required_gain
 
 
-def _effective_sample_size(metrics: Metrics) -> float:
+def effective_sample_size(metrics: Metrics) -> float:
     """Return the effective sample size, which shrinks with class imbalance: rare classes dominate most metrics."""
     majority_fraction = metrics.usual
     if majority_fraction is None:

@@ -195,7 +195,9 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         is_better = may_be_better and better_votes >= votes_needed
         calls_for_rollback = worse_votes >= votes_needed
         if not study.has_norm_limit and self._serves_a_site(metrics, study.rounds.monitored_metric):
-            is_better = is_better or self._is_trade_off(metrics, study.rounds.monitored_metric, votes_needed)
+            earlier = map(_site_metrics, self.reports.values())
+            trade_off = TradeOff(metrics, self.reference, earlier, study.rounds.monitored_metric)
+            is_better = is_better or trade_off.count_votes() >= votes_needed
             calls_for_rollback = False
         return Vote(is_better=is_better, is_much_worse=calls_for_rollback, voters=len(references), worse=worse_votes)
 
@@ -208,20 +210,6 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             if current.loss < best.loss and _gain(metric, current, best) >= 0:
                 return True
         return False
-
-    def _is_trade_off(self, metrics: dict[NodeName, Metrics], monitored: MetricSpec, votes_needed: int) -> bool:
-        """Return whether a model is much better over all sites, and enough sites for a verdict tolerate it."""
-        trade_off = TradeOff(metrics, self.reference, monitored)
-        if not trade_off.has_large_gain:
-            return False
-
-        evaluations = list(map(_site_metrics, self.reports.values()))
-        tolerant_sites = 0
-        for site in trade_off.sites:
-            earlier = [by_site[site] for by_site in evaluations if site in by_site]
-            if trade_off.is_tolerable(site, earlier):
-                tolerant_sites += 1
-        return tolerant_sites >= votes_needed
 
     def _compare_at_site(
         self, site: NodeName, current: Metrics, best: Metrics, study: Study, noise: MetricNoise | None

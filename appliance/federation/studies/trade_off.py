@@ -1,95 +1,120 @@
-"""Recognizes a model that gives up a little at most sites, and gains much at a site whose data differs.
+"""Recognizes a model that gives up a little at most sites, and has learned the data of a site that differs.
 
 FedAvg makes such models when it fine-tunes. A majority would never prefer one, so the study would end with a model that
 ignores the differing site. The gain rests on that site's word, but the price is checked at each of the others.
 
-A site with swapped labels lowers the pooled loss too, by making the model unsure. It can't raise a pooled proportion,
-such as the accuracy, because the other sites lose what it gains.
+A site with swapped labels or wrong units lowers the pooled loss too, by pulling the model to a compromise. Its data
+contradicts the others', however, so its own results stay poor.
 """
 
 import math
 from collections.abc import Iterable, Mapping
 
 from appliance.common.ids import NodeName
+from appliance.federation.studies.best_model import effective_sample_size
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
 from appliance.protocol.model_metadata import MAX_LOSS, Metrics
 
 MIN_LOSS_REDUCTION = 0.05
 """The fraction by which the pooled loss must fall."""
 MIN_GAIN = 0.05
-"""The least that some site must gain in the proportion."""
 MAX_DROP = 0.1
-"""The most that a site gives up in the proportion, beyond the sampling error."""
+"""What the differing site must gain in a proportion, and what another site gives up, each beyond the sampling error."""
 MAX_LOSS_INCREASE = 0.1
 """The fraction by which a site's loss may rise, if there is no proportion."""
+LEARNED_LOSS_FRACTION = 0.25
+MAX_LOSS_INCREASE_IF_LEARNED = 2.0
+"""Replaces ``MAX_LOSS_INCREASE`` once the differing site's loss is at most that fraction of its highest."""
 _AUROC = MetricSpec(name="auroc", better="higher")
+
+_BySite = Mapping[NodeName, Metrics]
 
 
 class TradeOff:
-    """The results of a model and of the best model, at the sites that have evaluated both."""
+    """A model's results, with those of the best model and of earlier rounds, at the sites that evaluated both."""
 
-    def __init__(
-        self, current: Mapping[NodeName, Metrics], best: Mapping[NodeName, Metrics], monitored: MetricSpec
-    ) -> None:
-        self.sites = sorted(current.keys() & best.keys())
+    def __init__(self, current: _BySite, best: _BySite, earlier: Iterable[_BySite], monitored: MetricSpec) -> None:
+        self._sites = sorted(current.keys() & best.keys())
         self._current = current
         self._best = best
+        self._evaluations = [best, *earlier]
         self._monitored = monitored
 
         self._proportion: MetricSpec | None = None
         for metric in (monitored, _AUROC, ACCURACY):
-            if metric.is_proportion and self._sites_with(metric) == self.sites:
+            if metric.is_proportion and self._sites_with(metric) == self._sites:
                 self._proportion = metric
                 break
 
-    @property
-    def has_large_gain(self) -> bool:
-        """Whether the model is clearly better over all sites, and separates the classes much better at one."""
-        best_loss = math.fsum(self._current[site].samples * _value(LOSS, self._best[site]) for site in self.sites)
+    def count_votes(self) -> int:
+        """Return the number of sites that tolerate the model; 0 unless it is a trade-off."""
+        if not self._has_pooled_gain():
+            return 0
+
+        differing = max(self._sites, key=lambda site: self._weighted_gain(LOSS, site))
+        is_learned = self._is_learned(differing)
+        if self._proportion is not None and not is_learned:
+            return 0
+
+        max_increase = MAX_LOSS_INCREASE_IF_LEARNED if is_learned else MAX_LOSS_INCREASE
+        return sum(self._tolerates(site, max_increase) for site in self._sites)
+
+    def _has_pooled_gain(self) -> bool:
+        best_loss = math.fsum(self._current[site].samples * _value(LOSS, self._best[site]) for site in self._sites)
         if self._pooled_gain(LOSS) <= MIN_LOSS_REDUCTION * abs(best_loss):
             return False
-        if self._pooled_gain(self._monitored) < 0:
-            return False
-        if self._proportion is None:
-            return True
+        return all(self._pooled_gain(metric) >= 0 for metric in (self._monitored, self._proportion or LOSS))
 
-        largest_gain = max(self._gain(self._proportion, site) for site in self.sites)
-        return largest_gain >= MIN_GAIN and self._pooled_gain(self._proportion) > 0
-
-    def is_tolerable(self, site: NodeName, earlier: Iterable[Metrics]) -> bool:
-        """Return whether a site's result is near each of its ``earlier`` ones, so that small losses can't add up."""
+    def _is_learned(self, site: NodeName) -> bool:
+        """Return whether a site's result is much better than its worst one."""
         current = self._current[site]
-        return all(self._is_near(current, previous) for previous in (self._best[site], *earlier))
-
-    def _is_near(self, current: Metrics, previous: Metrics) -> bool:
-        if self._monitored.name in previous.own and self._monitored.name not in current.own:
-            return False  # its value was NaN
         if self._proportion is None:
-            return current.loss - previous.loss <= MAX_LOSS_INCREASE * abs(previous.loss)
+            highest_loss = max(metrics.loss for metrics in self._history(site))
+            return highest_loss > 0 and current.loss <= LEARNED_LOSS_FRACTION * highest_loss
 
-        previous_value = _value(self._proportion, previous)
-        drop = previous_value - _value(self._proportion, current)
-        return drop <= MAX_DROP + margin_of_error(previous_value, previous.samples)
+        value = _value(self._proportion, current)
+        lowest = min(_value(self._proportion, metrics) for metrics in self._history(site))
+        return value - lowest > MIN_GAIN + margin_of_error(value, effective_sample_size(current))
+
+    def _tolerates(self, site: NodeName, max_increase: float) -> bool:
+        """Return whether a site's result is near each of its earlier ones, so that small losses can't add up."""
+        current = self._current[site]
+        for previous in self._history(site):
+            if self._monitored.name in previous.own and self._monitored.name not in current.own:
+                return False  # its value was NaN
+
+            if self._proportion is None:
+                is_near = current.loss - previous.loss <= max_increase * abs(previous.loss)
+            else:
+                previous_value = _value(self._proportion, previous)
+                drop = previous_value - _value(self._proportion, current)
+                is_near = drop <= MAX_DROP + margin_of_error(previous_value, previous.samples)
+            if not is_near:
+                return False
+        return True
+
+    def _history(self, site: NodeName) -> list[Metrics]:
+        return [by_site[site] for by_site in self._evaluations if site in by_site]
 
     def _sites_with(self, metric: MetricSpec) -> list[NodeName]:
-        """Return the sites that have a metric of both models. An accuracy of 0 looks like none."""
+        """Return the sites that have a metric of both models."""
+        if metric == ACCURACY:  # a site's accuracy of 0 looks like none
+            has_accuracy = any(self._best[site].has_accuracy for site in self._sites)
+            return self._sites if has_accuracy else []
+
         sites = []
-        for site in self.sites:
+        for site in self._sites:
             values = metric.get_value(self._current[site]), metric.get_value(self._best[site])
-            if None not in values or (metric == ACCURACY and self._has_accuracy):
+            if None not in values:
                 sites.append(site)
         return sites
 
-    @property
-    def _has_accuracy(self) -> bool:
-        return any(self._best[site].has_accuracy for site in self.sites)
-
-    def _gain(self, metric: MetricSpec, site: NodeName) -> float:
-        return metric.improvement(_value(metric, self._current[site]), _value(metric, self._best[site]))
+    def _weighted_gain(self, metric: MetricSpec, site: NodeName) -> float:
+        gain = metric.improvement(_value(metric, self._current[site]), _value(metric, self._best[site]))
+        return self._current[site].samples * gain
 
     def _pooled_gain(self, metric: MetricSpec) -> float:
-        """Return the sum of the sites' gains, each weighted by its validation samples."""
-        return math.fsum(self._current[site].samples * self._gain(metric, site) for site in self._sites_with(metric))
+        return math.fsum(self._weighted_gain(metric, site) for site in self._sites_with(metric))
 
 
 def _value(metric: MetricSpec, metrics: Metrics) -> float:

@@ -172,7 +172,8 @@ def _describe_protection(study: Study) -> Iterator[str]:
     privacy = study.privacy
     sent = "evaluation statistics" if study.is_evaluation_only else "update"
     if privacy.exchange == "sum":
-        yield f'Secure aggregation (exchange "sum") hides each site\'s {sent} within one sum over the sites.'
+        text = f'Secure aggregation (exchange "sum") hides each site\'s {sent} within one sum over the sites'
+        yield f"{text}, unless a sum has only one or two (trusted_sites)." if privacy.trusted_sites else f"{text}."
     else:
         yield (
             'There is no secure aggregation (exchange "sealed"). The leader, which is the member that coordinates a '

@@ -12,6 +12,7 @@ import pytest
 import safetensors.numpy
 
 from appliance.aggregation.counts import Counts
+from appliance.protocol.settings import Privacy
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from tests.unit.site.server import Node
@@ -44,7 +45,7 @@ def _block(page: Path, heading: str, language: str) -> str:
 
 def _order(node: Node, kind: WorkKind, round_: int) -> WorkOrder:
     base = None if kind == "first" else node.models.put(safetensors.numpy.save(WEIGHTS))
-    return WorkOrder(kind, round_, base, Study(name="digits"))
+    return WorkOrder(kind, round_, base, Study(name="digits", privacy=Privacy(site_metrics="shared")))
 
 
 @pytest.fixture

@@ -127,7 +127,9 @@ def test_small_pooled_gain_does_not_overrule_the_majority():
     assert not history(*[BEST] * 4).vote(current, STUDY, 4).is_better
 
 
-@pytest.mark.parametrize("aurocs", [(None, None, None, None), (0.8, 0.81, 0.2, 0.19), (0.8, 0.72, 0.2, 0.28)])
+@pytest.mark.parametrize(
+    "aurocs", [(None, None, None, None), (0.8, 0.81, 0.2, 0.19), (0.8, 0.72, 0.2, 0.28), (0.52, 0.59, 0.45, 0.46)]
+)
 def test_site_with_swapped_labels_does_not_select_a_model_by_lowering_the_pooled_loss(aurocs):
     honest_best, honest, swapped_best, swapped = aurocs
     sites = history(*[Metrics(0.95, 0.2, 800, auroc=honest_best)] * 3, Metrics(0.05, 3.0, 800, auroc=swapped_best))
@@ -135,10 +137,15 @@ def test_site_with_swapped_labels_does_not_select_a_model_by_lowering_the_pooled
     assert not sites.vote(current, replace(STUDY, rounds=Rounds(watch="loss")), 4).is_better
 
 
-@pytest.mark.parametrize(("loss", "is_better"), [(1.05, True), (1.5, False)])
-def test_without_a_proportion_the_majority_tolerates_only_a_slightly_higher_loss(loss, is_better):
+@pytest.mark.parametrize(
+    ("loss", "differing_loss", "is_better"),
+    [(1.05, 20.0, True), (1.5, 20.0, False), (2.5, 5.0, True), (4.0, 5.0, False)],
+)
+def test_without_a_proportion_the_majority_tolerates_a_much_higher_loss_only_for_a_learned_site(
+    loss, differing_loss, is_better
+):
     sites = history(*[Metrics(0.0, 1.0, 800)] * 3, Metrics(0.0, 50.0, 800))
-    current = reports(*[Metrics(0.0, loss, 800)] * 3, Metrics(0.0, 20.0, 800))
+    current = reports(*[Metrics(0.0, loss, 800)] * 3, Metrics(0.0, differing_loss, 800))
     assert sites.vote(current, replace(STUDY, rounds=Rounds(watch="loss")), 4).is_better == is_better
 
 
