@@ -39,6 +39,7 @@ class Boundary(Struct, frozen=True, kw_only=True):
         datasets: all datasets of the site.
         own_data, other_data: the paths of the study's dataset, and those of the others.
         own_inodes: the inodes of ``own_data``. A process may lose its access to a file that is replaced.
+        other_inodes: the inodes of ``other_data``. A process may have access to a file that replaces one.
         hidden, read_only: directories of the trainer.
         own_directories: the study's directories inside ``hidden``.
         software: the interpreters, code and caches, which stay usable inside another dataset's directory.
@@ -52,6 +53,7 @@ class Boundary(Struct, frozen=True, kw_only=True):
     own_data: tuple[Path, ...]
     other_data: tuple[Path, ...]
     own_inodes: tuple[int, ...] = ()
+    other_inodes: tuple[int, ...] = ()
     hidden: tuple[Path, ...] = ()
     read_only: tuple[Path, ...] = ()
     own_directories: tuple[Path, ...] = ()
@@ -73,6 +75,11 @@ class Boundary(Struct, frozen=True, kw_only=True):
         if self.own_data != earlier.own_data:
             return False
         return any(now not in (0, before) for now, before in zip(self.own_inodes, earlier.own_inodes, strict=True))
+
+    def has_replaced_other_data(self) -> bool:
+        """Return whether a path of another dataset now leads to another file. In a unit, it leads to a mount."""
+        inodes = map(_inode, self.other_data)
+        return any(now not in (0, before) for now, before in zip(inodes, self.other_inodes, strict=True))
 
     def is_met_by(self, applied: "Boundary") -> bool:
         """Return whether a process that has an earlier boundary can do the work for this one."""
@@ -175,6 +182,7 @@ def _dataset_boundary(configs: Sequence[Config], name: DataName, trainer_dir: Pa
         own_data=tuple(own_data),
         other_data=tuple(other_data),
         own_inodes=tuple(map(_inode, own_data)),
+        other_inodes=tuple(map(_inode, other_data)),
         software=tuple(software),
         code_dir=first.studies.code,
         allows_unconfined=first.trainer.allow_unconfined_code,

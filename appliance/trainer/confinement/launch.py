@@ -19,6 +19,7 @@ from appliance.system.effective_user import acting_as
 from appliance.system.file_identity import resolve
 from appliance.trainer.confinement.boundary import Boundary
 from appliance.trainer.confinement.cache_directories import provide_directories
+from appliance.trainer.confinement.exports import find_exports
 from appliance.trainer.confinement.landlock_rules import LandlockRules
 from appliance.trainer.confinement.unit_client import Unit, UnitProcess, has_launcher
 from appliance.trainer.confinement.view import Access, resolve_view
@@ -43,6 +44,14 @@ def has_landlock() -> bool:
 
 def can_confine() -> bool:
     return has_landlock() or has_launcher()
+
+
+def may_expose_export(boundary: Boundary) -> bool:
+    """Return whether a process with this boundary may be able to open a new export of another dataset.
+
+    A unit ends by itself in that case.
+    """
+    return has_landlock() and boundary.has_replaced_other_data()
 
 
 def require_confinement(boundary: Boundary) -> None:
@@ -177,7 +186,8 @@ def _enforce(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, st
 
 def _prepare_landlock(boundary: Boundary, environment: Mapping[str, str]) -> tuple[landlock.Ruleset, dict[str, str]]:
     """Return the ruleset, and the additions to the process's environment."""
-    rules = LandlockRules(resolve_view(boundary))
+    exports = find_exports(set(boundary.other_data) - set(boundary.own_data))
+    rules = LandlockRules(resolve_view(boundary, exports))
     variables = provide_directories(rules, environment)
     variables.update(sharing_variables(boundary.dataset, boundary.datasets))
 

@@ -28,8 +28,11 @@ View = dict[Path, Access]
 """The access to some real paths. Any other path has the access of its nearest listed parent, or else ``FULL``."""
 
 
-def resolve_view(boundary: Boundary) -> View:
-    """Return the view of a boundary. What the study's dataset shares with another dataset is its own."""
+def resolve_view(boundary: Boundary, exports: Iterable[Path] = ()) -> View:
+    """Return the view of a boundary. What the study's dataset shares with another dataset is its own.
+
+    ``exports`` are further real paths with other datasets' rows.
+    """
     own_roots = set(map(resolve, boundary.own_data))
     own_targets: set[Path] = set()
     if boundary.other_data:  # otherwise no link can lead into a dataset that is hidden
@@ -38,7 +41,7 @@ def resolve_view(boundary: Boundary) -> View:
     other_roots = set(map(resolve, boundary.other_data))
     other_targets = {path for path in _find_link_targets(other_roots) if not _is_within(path, _SYSTEM_DIRECTORIES)}
     own = own_roots | own_targets
-    view = {path: Access.NONE for path in other_roots | other_targets if not _is_within(path, own)}
+    view = {path: Access.NONE for path in other_roots.union(other_targets, exports) if not _is_within(path, own)}
 
     hidden = set(map(resolve, boundary.hidden))
     read_only = set(map(resolve, boundary.read_only))

@@ -100,6 +100,30 @@ def test_other_dataset_stays_hidden_when_it_is_exported_later(tmp_path):
 
 
 @needs_landlock
+def test_exports_beside_another_dataset_are_hidden(tmp_path):
+    hidden = ["2026-12/rows", "2027-01/rows", "2027-02/rows", ".table.csv", ".table.tmp"]
+    usable = ["2025-01/rows", "models-2/weights", ".settings", ".table/cache"]
+    create_files(tmp_path, *hidden, *usable, "table.csv")
+    (tmp_path / "current").symlink_to("2027-01")
+    other = Data(path=tmp_path / "current", held_out=tmp_path / "table.csv")
+    boundary = create_boundary(tmp_path, own=Data(path=tmp_path / "2025-01"), other=other)
+
+    assert find_readable(tmp_path, boundary, hidden + usable) == usable
+
+
+@pytest.mark.parametrize(("version", "is_exposed"), [(landlock.REFER_VERSION, True), (0, False)])
+def test_replaced_other_dataset_outdates_only_landlock_rules(tmp_path, monkeypatch, version, is_exposed):
+    monkeypatch.setattr(landlock, "abi_version", lambda: version)
+    create_files(tmp_path, "other", "new")
+    boundary = create_boundary(tmp_path, own=Data(), other=Data(path=tmp_path / "other"))
+    assert not launch.may_expose_export(boundary)
+
+    (tmp_path / "new").replace(tmp_path / "other")
+
+    assert launch.may_expose_export(boundary) == is_exposed
+
+
+@needs_landlock
 @pytest.mark.parametrize(("study", "writes_ledger"), [(SCRIPT, False), (TASK, True)], ids=["script", "task"])
 def test_code_writes_its_workspace_and_opens_no_other(tmp_path, study, writes_ledger):
     others = ["trainer/programs/other/file", "trainer/before-restore-1/programs/file", "trainer/data/datasets/x/rows"]
