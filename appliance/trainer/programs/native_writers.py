@@ -12,8 +12,13 @@ _NATIVE_WRITERS = {
     "torch.serialization": ("save", "f"),
     "safetensors.numpy": ("save_file", "filename"),
     "safetensors.torch": ("save_file", "filename"),
+    "pyarrow.parquet.core": ("ParquetWriter.__init__", "where"),
+    "pyarrow.feather": ("write_feather", "dest"),
+    "h5py._hl.files": ("File.__init__", "name"),
 }
-"""By module: a function that writes without Python's ``open``, and its parameter with the path."""
+"""By module: a function or method that writes without Python's ``open``, and its parameter with the path."""
+_CREATING_MODES = ("w", "w-", "x")
+"""With any other ``mode``, h5py may only read the file."""
 
 
 class NativeWriterHook:
@@ -36,9 +41,11 @@ class NativeWriterHook:
 
         def execute_and_wrap(module: ModuleType) -> None:
             execute(module)
-            function_name, parameter = _NATIVE_WRITERS[name]
-            write = getattr(module, function_name)
-            setattr(module, function_name, self._wrap(write, parameter))
+            qualified_name, parameter = _NATIVE_WRITERS[name]
+            class_name, _, function_name = qualified_name.rpartition(".")
+            owner = getattr(module, class_name) if class_name else module
+            write = getattr(owner, function_name)
+            setattr(owner, function_name, self._wrap(write, parameter))
 
         spec.loader.exec_module = execute_and_wrap  # type: ignore[method-assign]  # only this module's loader
         return spec
@@ -47,7 +54,8 @@ class NativeWriterHook:
         @functools.wraps(write)
         def wrapper(*arguments: Any, **options: Any) -> Any:
             call = inspect.signature(write).bind(*arguments, **options)
-            call.arguments[parameter] = self._locate(call.arguments[parameter])
+            if "mode" not in call.signature.parameters or call.arguments.get("mode") in _CREATING_MODES:
+                call.arguments[parameter] = self._locate(call.arguments[parameter])
             return write(*call.args, **call.kwargs)
 
         return wrapper

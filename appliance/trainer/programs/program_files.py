@@ -13,6 +13,9 @@ from appliance.trainer.process.dataset_record import Evidence, ProgramRevisions
 from appliance.trainer.programs.repeated_changes import RepeatedChanges
 from appliance.trainer.programs.write_log import Writes
 
+_WAL_SUFFIX = "-wal"
+_WAL_INDEX_SUFFIX = "-shm"
+
 
 def list_files(data: Data, skipped: Collection[Path]) -> FileSnapshot:
     """Return the files of a dataset and of its links, without the directories ``skipped``.
@@ -25,7 +28,33 @@ def list_files(data: Data, skipped: Collection[Path]) -> FileSnapshot:
     for root in roots:
         max_files = sys.maxsize if root in unlimited else task_files.MAX_FILES
         snapshot.add(take_program_snapshot(root, max_files, skipped))
+        if str(root) in snapshot.files:  # it may be a database
+            snapshot.add(take_program_snapshot(Path(os.path.realpath(root) + _WAL_SUFFIX), max_files, skipped))
+
+    _omit_reader_files(snapshot)
     return snapshot
+
+
+def _omit_reader_files(snapshot: FileSnapshot) -> None:
+    """Leave out what SQLite creates even for a reader: an empty write-ahead log, and the log's index."""
+    logs = [path for path in snapshot.files if path.endswith(_WAL_SUFFIX)]
+    for path in logs:
+        snapshot.files.pop(path.removesuffix(_WAL_SUFFIX) + _WAL_INDEX_SUFFIX, None)
+        _, size, _, _ = snapshot.files[path]
+        if not size:
+            del snapshot.files[path]
+
+
+def _database_of(path: str, snapshot: FileSnapshot) -> str:
+    """Return the database whose latest commits a write-ahead log holds; for any other file, ``path``."""
+    if not path.endswith(_WAL_SUFFIX):
+        return path
+
+    database = path.removesuffix(_WAL_SUFFIX)
+    if database in snapshot.files:
+        return database
+    named = (str(root) for root in snapshot.roots if os.path.realpath(root) == database)
+    return next(named, path)
 
 
 class ProgramFiles:
@@ -109,7 +138,7 @@ class ProgramFiles:
     def _on_change(self, data: Data, present: FileSnapshot, changed: set[str]) -> None:
         recorded = self._revisions.read_outputs()  # the run of another program may have added to them
         unrecorded = [path for path in changed if recorded.get(path) != present.change_time(path)]
-        foreign = {path for path in unrecorded if not self._is_own_change(path, present)}
+        foreign = {path for path in unrecorded if not self._is_own_change(_database_of(path, present), present)}
         named = {str(root) for root in present.roots}  # a file that a setting names is always an input
         outputs = ((self._outputs | changed) - foreign - named) & present.files.keys()
 
@@ -124,7 +153,7 @@ class ProgramFiles:
             self.changed_file = min(foreign)
             for path in foreign:
                 self._repeated.add(path)
-                self._repeated.add(self._location(path))
+                self._repeated.add(self._location(_database_of(path, present)))
 
         self.revision = revision
         self._data = data

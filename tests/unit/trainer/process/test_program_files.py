@@ -1,6 +1,8 @@
 """A change of a program's data is told from the program's own output."""
 
+import contextlib
 import os
+import sqlite3
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -132,6 +134,8 @@ def test_program_without_checks_is_told_of_the_file(tmp_path):
         "open('t', 'w').write(str(os.getpid())); os.replace('t', 'linked/cache')",
         "shutil.rmtree('rows/c', ignore_errors=True); os.mkdir('rows/c'); open(f'rows/c/{os.getpid()}', 'w')",
         "sqlite3.connect('rows/cache.db').execute(f'create table t{os.getpid()} (a)')",
+        "import pyarrow as pa, pyarrow.parquet as pq; pq.write_table(pa.table({'a': [os.getpid()]}), 'rows/history')",
+        "import pyarrow as pa, pyarrow.feather as pf; pf.write_feather(pa.table({'a': [os.getpid()]}), 'rows/history')",
     ],
 )
 def test_own_writes_are_no_change_also_for_the_next_run(site, code):
@@ -158,6 +162,45 @@ def test_database_that_the_script_only_opens_is_still_data(site):
     site.run("sqlite3.connect('rows/train.npz')")
     site.write("rows/train.npz", "new")
     assert site.begin_work()
+
+
+def connect(path):
+    connection = sqlite3.connect(path, isolation_level=None)
+    connection.execute("pragma journal_mode = wal")
+    connection.execute("create table if not exists t as select 1 as v")
+    return contextlib.closing(connection)
+
+
+@pytest.mark.parametrize("dataset", ["rows", "rows/cohort.db"])
+def test_commit_to_a_write_ahead_log_is_a_change_but_reading_is_not(tmp_path, dataset):
+    site = ScriptSite(tmp_path)
+    site.dataset = Data(path=tmp_path / dataset)
+    database = tmp_path / "rows/cohort.db"
+    with connect(database):
+        pass
+
+    site.start()
+    site.program.find_writable_files = lambda: {f"{database}{suffix}" for suffix in ("", "-wal", "-shm")}
+    with connect(database):
+        assert not site.begin_work()
+    assert not site.begin_work()
+
+    with connect(database):
+        assert not site.begin_work()
+        with connect(database) as steward:
+            steward.execute("delete from t")
+        assert site.begin_work()
+        assert not site.begin_work()
+
+
+def test_write_ahead_log_of_the_scripts_own_database_is_output(site):
+    database = site.root / "rows/history.db"
+    site.program.find_writable_files = lambda: {str(database)}
+    with connect(database) as script:
+        assert not site.begin_work()
+        script.execute("delete from t")
+        assert not site.begin_work()
+    assert not site.begin_work()
 
 
 @pytest.mark.slow
