@@ -19,9 +19,12 @@ _RIGHTS = {Access.NONE: 0, Access.READ: landlock.READ, Access.FULL: landlock.REA
 
 
 class LandlockRules:
-    """The rules for one view."""
+    """The rules for one view.
 
-    def __init__(self, view: View) -> None:
+    The right to list a directory covers all below it. With ``hides_names``, those above a hidden one don't get it.
+    """
+
+    def __init__(self, view: View, *, hides_names: bool) -> None:
         self._view = view
         self._children: defaultdict[Path, set[Path]] = defaultdict(set)
         """For each directory above a path of the view, its entries that lead there."""
@@ -34,7 +37,7 @@ class LandlockRules:
                 self._children[parent].add(child)
                 self._lowest_below[parent] = min(access, self._lowest_below.get(parent, Access.FULL))
                 child = parent
-            if access is Access.NONE and not os.path.isfile(path):  # the names of files may identify persons
+            if hides_names and access is Access.NONE and not os.path.isfile(path):
                 self._unlistable.update(path.parents)
 
         restricted = [path for path in (*view, *self._children) if not self.is_writable(path)]
@@ -45,11 +48,11 @@ class LandlockRules:
         lowest = self._lowest_below.get(path, Access.FULL)
         return min(find_access(self._view, path), lowest) is Access.FULL
 
-    def create_ruleset(self, import_paths: Iterable[Path]) -> landlock.Ruleset:
-        """Return the ruleset. Python must be able to list ``import_paths``, whatever they hold. Raises OSError."""
+    def create_ruleset(self, listed: Iterable[Path]) -> landlock.Ruleset:
+        """Return the ruleset. Code can list the directories in ``listed``, whatever they hold. Raises OSError."""
         ruleset = landlock.Ruleset(_RIGHTS[Access.FULL])
         self._grant(ruleset, Path("/"), Access.FULL)
-        for path in map(resolve, import_paths):
+        for path in map(resolve, listed):
             if path in self._unlistable and path.parent != path:
                 _allow(ruleset, path, landlock.LIST)
         return ruleset

@@ -187,7 +187,8 @@ def _enforce(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, st
 def _prepare_landlock(boundary: Boundary, environment: Mapping[str, str]) -> tuple[landlock.Ruleset, dict[str, str]]:
     """Return the ruleset, and the additions to the process's environment."""
     exports = find_exports(set(boundary.other_data) - set(boundary.own_data))
-    rules = LandlockRules(resolve_view(boundary, exports))
+    # The names of files may identify persons, but with one dataset the code has their rows anyway.
+    rules = LandlockRules(resolve_view(boundary, exports), hides_names=bool(boundary.other_data))
     variables = provide_directories(rules, environment)
     variables.update(sharing_variables(boundary.dataset, boundary.datasets))
 
@@ -195,4 +196,5 @@ def _prepare_landlock(boundary: Boundary, environment: Mapping[str, str]) -> tup
     import_paths = [Path(entry) for entry in search_path if os.path.isabs(entry)]
     if boundary.code_dir is not None:
         import_paths.append(boundary.code_dir)
-    return rules.create_ruleset(import_paths), variables
+    # The dataset may lie above the trainer's directory, and glob() takes a denied directory for an empty one.
+    return rules.create_ruleset([*import_paths, *boundary.own_data]), variables

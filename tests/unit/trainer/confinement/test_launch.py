@@ -138,6 +138,25 @@ def test_code_writes_its_workspace_and_opens_no_other(tmp_path, study, writes_le
 
 
 @needs_landlock
+def test_dataset_around_the_trainers_directory_can_be_listed(tmp_path):
+    create_files(tmp_path, "own/rows.csv", "other/person.csv")
+    own = tmp_path / "own"
+    boundary = create_boundary(own, own=Data(path=own), other=Data(path=tmp_path / "other"))
+
+    assert run_confined(boundary, lambda: list(own.glob("*.csv"))) == [own / "rows.csv"]
+    with pytest.raises(PermissionError):
+        run_confined(boundary, lambda: os.listdir(tmp_path / "other"))
+
+
+@needs_landlock
+def test_only_dataset_is_found_from_a_directory_above_the_trainers(tmp_path):
+    create_files(tmp_path, "own/rows.csv")
+    boundary = create_boundary(tmp_path, own=Data(path=tmp_path / "own"))
+
+    assert run_confined(boundary, lambda: list(tmp_path.glob("**/*.csv"))) == [tmp_path / "own/rows.csv"]
+
+
+@needs_landlock
 def test_budget_is_shared_through_a_link_that_the_code_cannot_see(tmp_path):
     create_files(tmp_path, "own/rows", "other/more")
     (tmp_path / "other/rows").symlink_to("../own/rows")
