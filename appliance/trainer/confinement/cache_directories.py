@@ -10,6 +10,7 @@ from pathlib import Path
 from appliance.system.file_identity import resolve
 from appliance.trainer.confinement.boundary import absolute_paths
 from appliance.trainer.confinement.landlock_rules import LandlockRules
+from appliance.trainer.confinement.working_directory import link_entries
 
 _SUBSTITUTE_HOME = ".cache/p2pfl-node/home"
 _DIRECTORY_SUFFIXES = ("_HOME", "_DIR", "_CACHE")
@@ -55,10 +56,5 @@ def _provide_home(home: Path) -> Path:
     """Return a directory with a link to each entry of ``home``, in which a library can create its own entry."""
     substitute = home / _SUBSTITUTE_HOME
     substitute.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for link in list(substitute.iterdir()):
-        if link.is_symlink() and not os.path.lexists(home / link.name):
-            link.unlink(missing_ok=True)
-    for entry in home.iterdir():
-        with contextlib.suppress(FileExistsError):
-            (substitute / entry.name).symlink_to(entry)
+    link_entries(substitute, list(home.iterdir()))
     return substitute

@@ -48,6 +48,10 @@ class LandlockRules:
         lowest = self._lowest_below.get(path, Access.FULL)
         return min(find_access(self._view, path), lowest) is Access.FULL
 
+    def is_closed(self, path: Path) -> bool:
+        """Return whether code can use the existing entries of a real path, but can create none."""
+        return find_access(self._view, path) is Access.FULL and not self.is_writable(path)
+
     def create_ruleset(self, listed: Iterable[Path]) -> landlock.Ruleset:
         """Return the ruleset. Code can list the directories in ``listed``, whatever they hold. Raises OSError."""
         ruleset = landlock.Ruleset(_RIGHTS[Access.FULL])

@@ -23,6 +23,7 @@ from appliance.trainer.confinement.exports import find_exports
 from appliance.trainer.confinement.landlock_rules import LandlockRules
 from appliance.trainer.confinement.unit_client import Unit, UnitProcess, has_launcher
 from appliance.trainer.confinement.view import Access, resolve_view
+from appliance.trainer.confinement.working_directory import describe_closed_directory
 
 _THREAD_EXIT_TIMEOUT_S = 0.5
 _THREAD_POLL_INTERVAL_S = 0.005
@@ -131,7 +132,7 @@ def _spawn_with_landlock(
     options: dict[str, Any],
 ) -> subprocess.Popen[bytes]:
     with contextlib.nullcontext() if user is None else acting_as(user):  # it creates the user's directories
-        ruleset, variables = _prepare_landlock(boundary, environment)
+        ruleset, variables = _prepare_landlock(boundary, environment, options.get("cwd"))
     prepare = options.pop("preexec_fn", None)
 
     def enter() -> None:
@@ -184,12 +185,15 @@ def _enforce(boundary: Boundary, environment: Mapping[str, str]) -> dict[str, st
     return variables
 
 
-def _prepare_landlock(boundary: Boundary, environment: Mapping[str, str]) -> tuple[landlock.Ruleset, dict[str, str]]:
+def _prepare_landlock(
+    boundary: Boundary, environment: Mapping[str, str], cwd: Path | str | None = None
+) -> tuple[landlock.Ruleset, dict[str, str]]:
     """Return the ruleset, and the additions to the process's environment."""
     exports = find_exports(set(boundary.other_data) - set(boundary.own_data))
     # The names of files may identify persons, but with one dataset the code has their rows anyway.
     rules = LandlockRules(resolve_view(boundary, exports), hides_names=bool(boundary.other_data))
     variables = provide_directories(rules, environment)
+    variables.update(describe_closed_directory(rules, Path(cwd or os.curdir)))
     variables.update(sharing_variables(boundary.dataset, boundary.datasets))
 
     search_path = [*sys.path, *environment.get("PYTHONPATH", "").split(os.pathsep)]

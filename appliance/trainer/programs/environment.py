@@ -18,6 +18,7 @@ from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import OWN_MODEL_VARIABLE
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
+from appliance.trainer.confinement.working_directory import enter_substitute, find_closed_entries
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.links import create_links
 
@@ -115,13 +116,16 @@ def task_variables(data: Data, python: str) -> dict[str, str]:
 def enter_task_environment(data: Data, directory: Path) -> None:
     """Give this process a dataset's variables. With links, ``directory`` becomes its working directory.
 
-    Raises OperatorError.
+    So does a directory inside it, if confinement has closed the present one. Raises OperatorError.
     """
     os.environ.update(task_variables(data, sys.executable))
     if data.links:
         with state_errors("write", directory):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             os.chdir(directory)
+    elif entries := find_closed_entries():
+        with state_errors("write", directory):
+            enter_substitute(directory / "work", entries)
     create_links(directory, data.links or {})
 
 
@@ -138,6 +142,8 @@ def task_environment(study: Study, datasets: Mapping[str, Data], directory: Path
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="p2pfl-node.work.")))
         if data.links:
             stack.enter_context(contextlib.chdir("/"))  # returns to the present directory afterwards
+        elif find_closed_entries():
+            stack.enter_context(contextlib.chdir(os.curdir))
         previous = {name: os.environ.get(name) for name in task_variables(data, sys.executable)}
         stack.callback(_restore_variables, previous)
 

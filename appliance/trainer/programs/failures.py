@@ -60,9 +60,16 @@ _LINK_ADVICE = (
 _DIRECTORY_ADVICE = "if the code writes this file, it must create {directory} first, in its own working directory"
 _DEBUGGER_ADVICE = "breakpoint() works only under p2pfl-node check on a terminal (docs/reference/running-code.md)"
 _CONFINEMENT_ADVICE = (
-    "a study's code can't open other datasets or other studies' files, nor create a file beside them "
+    "a study's code can't open other studies' files or any other dataset, nor create a file in a directory above "
+    "these. It can write in its working directory "
     "(docs/reference/running-code.md#confinement)"
 )
+_DATABASE_ADVICE = (
+    "SQLite creates files beside a database, in WAL mode even to read it. If that directory also holds another dataset "
+    "or the node's state, move the database to a directory of its own, and make that the dataset's path "
+    "(docs/reference/running-code.md#confinement)"
+)
+_DENIED_DATABASE_TEXTS = ("attempt to write a readonly database", "unable to open database file")
 _MAX_NAME_LENGTH = 200
 
 
@@ -126,6 +133,8 @@ def advise(error: BaseException) -> str:
             return _advise_on_file(name[:_MAX_NAME_LENGTH])
         if isinstance(cause, PermissionError) and cause.filename is not None:
             return f"; {_CONFINEMENT_ADVICE}"
+        if any(text in str(cause) for text in _DENIED_DATABASE_TEXTS):
+            return f"; {_DATABASE_ADVICE}"
     return ""
 
 

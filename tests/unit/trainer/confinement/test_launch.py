@@ -1,10 +1,13 @@
 """What confined code can open under Landlock, and what a site does if nothing can confine it."""
 
+import contextlib
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -14,6 +17,8 @@ from appliance.system import landlock
 from appliance.trainer.confinement import launch
 from appliance.trainer.confinement.boundary import prepare_directories, trainer_boundary
 from appliance.trainer.loading.workspace import workspace_path
+from appliance.trainer.programs.environment import task_environment
+from appliance.trainer.programs.failures import advise
 from tests.unit.trainer.confinement.sites import SCRIPT, TASK, create_files, site_config
 
 
@@ -154,6 +159,35 @@ def test_only_dataset_is_found_from_a_directory_above_the_trainers(tmp_path):
     boundary = create_boundary(tmp_path, own=Data(path=tmp_path / "own"))
 
     assert run_confined(boundary, lambda: list(tmp_path.glob("**/*.csv"))) == [tmp_path / "own/rows.csv"]
+
+
+@needs_landlock
+def test_task_reads_and_writes_relative_paths_above_the_trainers_directory(tmp_path, monkeypatch):
+    create_files(tmp_path, "own/rows", "other/rows", "weights")
+    monkeypatch.chdir(tmp_path)
+    boundary = create_boundary(tmp_path, TASK, own=Data(path=tmp_path / "own"), other=Data(path=tmp_path / "other"))
+
+    def work():
+        with task_environment(TASK, boundary.datasets, workspace_path(boundary.trainer_dir, TASK)):
+            return [can_open(Path("task.log"), "w"), can_open(Path("weights")), can_open(Path("other/rows"))]
+
+    assert run_confined(boundary, work) == [True, True, False]
+    assert Path.cwd() == tmp_path
+
+
+@needs_landlock
+def test_database_that_cannot_create_its_log_names_confinement(tmp_path):
+    def query(statement):
+        with contextlib.closing(sqlite3.connect(tmp_path / "own.db")) as database:
+            database.executescript(statement)
+
+    query("PRAGMA journal_mode = WAL; CREATE TABLE cohort (age)")
+    boundary = create_boundary(tmp_path, own=Data(path=tmp_path / "own.db"))
+
+    with pytest.raises(sqlite3.OperationalError) as raised:
+        run_confined(boundary, lambda: query("SELECT * FROM cohort"))
+
+    assert "#confinement" in advise(raised.value)
 
 
 @needs_landlock
