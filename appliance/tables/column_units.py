@@ -98,6 +98,18 @@ def find_date_error(column: str, example: float, *, is_days: bool, is_converted:
     )
 
 
+def describe_undeclared_dates(column: str) -> str:
+    """Return the warning, to follow a column's name, that the study takes its dates as plain numbers.
+
+    It is no error, because stored studies have no unit for their dates.
+    """
+    return (
+        "holds dates, but the study takes it as plain numbers. They are read as days since 1970, which differ from "
+        f"another site's serial dates, as from Excel. In the study, set {format_key('expect', column, 'unit')} = "
+        f'"{DATE_UNIT}"'
+    )
+
+
 def apply_range(values: NDArray[Any], expectation: Expectation, *, hides_few: bool) -> tuple[NDArray[Any], str]:
     """Return the values with NaN outside the range, and a warning to follow the column's name ("" for none).
 

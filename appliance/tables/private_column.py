@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from appliance.common.toml_text import format_setting
 from appliance.tables.column_mapping import ColumnMapping, censored_value_hint
 from appliance.tables.column_types import decode_dictionary, is_number, is_text, matches
-from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, parse_day
+from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, looks_like_duration, parse_day
 from appliance.tables.number_parsing import TRAILING_PLUS, NotANumberError, number_readings
 from appliance.tables.numeric_column import THOUSANDS, NumericColumn, require_text
 from appliance.tables.total_rows import Mask
@@ -264,11 +264,15 @@ class PrivateColumn(NumericColumn):
     ) -> tuple[Mask, _Cell]:
         """Return the rows that conflict with the unit that fits most rows, and the problem of the first such row.
 
-        This sets ``is_days``, but changes no value.
+        This sets ``is_days`` and ``is_dates``, but changes no value.
         """
         conflicts = self._unit_conflicts(units, codes)
         best_unit = min(conflicts, key=lambda unit: conflicts[unit].sum())
         self.is_days = best_unit == _DAYS
+        if self.is_days:
+            is_day = (units == _DAYS)[codes]
+            first_day = text[int(is_day.argmax())].as_py() or ""
+            self.is_dates = not looks_like_duration(first_day.strip())
 
         rows = conflicts[best_unit]
         first_row = int(rows.argmax())

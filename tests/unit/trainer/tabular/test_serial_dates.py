@@ -68,6 +68,16 @@ def test_study_without_the_unit_reads_numbers_as_before(tmp_path):
     assert read(write(tmp_path / "t.csv", SERIALS), {}, **EXCEL).numeric_column("visit").tolist() == SERIALS
 
 
+@MODES
+def test_dates_that_a_study_takes_as_plain_numbers_are_read_with_a_warning(tmp_path, mode):
+    path = write(tmp_path / "t.csv", DATES)
+    table = read(path, {"numbers": ["visit", "stay"]}, mode)
+    assert table.numeric_column("visit").tolist() == DAYS
+    assert "expect.visit.unit" in str(table.warnings)
+    assert "expect.stay.unit" not in str(table.warnings)
+    assert "expect.visit.unit" not in str(read(path, DECLARED, mode).warnings)
+
+
 def test_split_that_starts_at_a_date_takes_its_column_as_dates(tmp_path):
     path = write(tmp_path / "t.csv", SERIALS)
     options = {"numbers": ["stay"], "split": {"time": "visit", "start": "2024-03-01"}}
