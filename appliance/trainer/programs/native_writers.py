@@ -1,9 +1,9 @@
-"""An import hook for the libraries that save a file without Python's ``open``."""
+"""An import hook for the libraries that save or load a file without Python's ``open``."""
 
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -17,6 +17,14 @@ _NATIVE_WRITERS = {
     "h5py._hl.files": ("File.__init__", "name"),
 }
 """By module: a function or method that writes without Python's ``open``, and its parameter with the path."""
+NATIVE_READERS = {
+    "safetensors.numpy": ("load_file", "filename"),
+    "safetensors.torch": ("load_file", "filename"),
+    "pyarrow.parquet.core": ("read_table", "source"),
+    "pyarrow.feather": ("read_table", "source"),
+    "h5py._hl.files": ("make_fid", "name"),
+}
+"""Likewise, the functions that read."""
 _CREATING_MODES = ("w", "w-", "x")
 """With any other ``mode``, h5py may only read the file."""
 
@@ -24,12 +32,15 @@ _CREATING_MODES = ("w", "w-", "x")
 class NativeWriterHook:
     """In ``sys.meta_path``, it makes these functions write to what ``locate`` returns for their path or file object."""
 
-    def __init__(self, locate: Callable[[Any], Any]) -> None:
+    def __init__(
+        self, locate: Callable[[Any], Any], functions: Mapping[str, tuple[str, str]] = _NATIVE_WRITERS
+    ) -> None:
         self._locate = locate
+        self._functions = functions
 
     def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> ModuleSpec | None:
         """Wrap a native writer as soon as its module has run."""
-        if name not in _NATIVE_WRITERS:
+        if name not in self._functions:
             return None
 
         later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]  # one of them may be such a hook too
@@ -41,7 +52,7 @@ class NativeWriterHook:
 
         def execute_and_wrap(module: ModuleType) -> None:
             execute(module)
-            qualified_name, parameter = _NATIVE_WRITERS[name]
+            qualified_name, parameter = self._functions[name]
             class_name, _, function_name = qualified_name.rpartition(".")
             owner = getattr(module, class_name) if class_name else module
             write = getattr(owner, function_name)
@@ -54,7 +65,8 @@ class NativeWriterHook:
         @functools.wraps(write)
         def wrapper(*arguments: Any, **options: Any) -> Any:
             call = inspect.signature(write).bind(*arguments, **options)
-            if "mode" not in call.signature.parameters or call.arguments.get("mode") in _CREATING_MODES:
+            has_mode = self._functions is _NATIVE_WRITERS and "mode" in call.signature.parameters
+            if not has_mode or call.arguments.get("mode") in _CREATING_MODES:
                 call.arguments[parameter] = self._locate(call.arguments[parameter])
             return write(*call.args, **call.kwargs)
 

@@ -85,6 +85,11 @@ class Program:
         """The ID of the subreaper from which all of the program's processes descend, once it has started."""
         return None if self._process is None else self._process.pid
 
+    @property
+    def bundled_files(self) -> list[str]:
+        """The relative paths of the study's code and pinned files."""
+        return [*self._bundle.files, *self.study.task.files]
+
     def start_training(self, workspace: Path, socket: Path, echo: Echo | None, begin: Begin | None = None) -> None:
         """Start the program that does the study's work. Its output goes to a log in ``workspace``, and to ``echo``.
 

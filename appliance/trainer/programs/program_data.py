@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.common.clock import system_clock
+from appliance.common.clock import system_clock, wall_clock
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.data_reports import DataReport, DataState
@@ -19,7 +19,8 @@ from appliance.site.client import Site
 from appliance.site.data_check import DATA_CHECK_VARIABLE
 from appliance.site.work_orders import SiteInfo, WorkOrder
 from appliance.system.checksummed import read_or_default, write_checksummed
-from appliance.system.files import prepare_directory
+from appliance.system.files import prepare_directory, state_errors
+from appliance.trainer.loading.workspace import workspace_path
 from appliance.trainer.process.dataset_record import REVISIONS_DIR, ProgramRevisions, count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.package_versions import versions_to_report
@@ -27,6 +28,7 @@ from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_files import ProgramFiles
 from appliance.trainer.programs.repeated_changes import RepeatedChanges
 from appliance.trainer.programs.site_customization import WRITE_LOG_VARIABLE
+from appliance.trainer.programs.stale_files import list_workspace
 from appliance.trainer.programs.write_log import WriteLogs, Writes
 
 _MIN_INTERVAL_S = 1.0
@@ -38,11 +40,15 @@ log = logging.getLogger(__name__)
 
 
 class _Record(Struct, frozen=True):
-    """``revision`` is the dataset's latest known revision. ``started_at`` is None if the study had not started yet."""
+    """``revision`` is the dataset's latest known revision. ``started_at`` is None if the study had not started yet.
+
+    ``changed_at`` is the wall time at which the latest change was recorded; 0 if there was none.
+    """
 
     started_at: float | None
     revision: int
     report: DataReport = DataReport()
+    changed_at: float = 0.0
 
 
 _decoder = msgspec.msgpack.Decoder(_Record)
@@ -105,8 +111,19 @@ class ProgramData:
         self._program = program
         if self._files.roots:
             self._write_logs = WriteLogs(program.scratch)
-            program.variables[WRITE_LOG_VARIABLE] = self._write_logs.describe(self._files.roots)
+            program.variables[WRITE_LOG_VARIABLE] = self._describe_log(program, self._write_logs)
             program.variables[DATA_CHECK_VARIABLE] = str(_request_path(program).absolute())
+
+    def _describe_log(self, program: Program, logs: WriteLogs) -> str:
+        if not self._record.changed_at:
+            return logs.describe(self._files.roots, stale={})
+
+        workspace = workspace_path(self._directory, self._study)
+        workspace_files = list_workspace(workspace, program.bundled_files)
+        stale = self._files.find_stale_files(workspace_files, self._record.changed_at)
+        roots = [*self._files.roots, workspace]  # a script may remove an old checkpoint itself
+        with state_errors("write", program.scratch):
+            return logs.describe(roots, stale.identities())
 
     def on_site_info(self, info: SiteInfo) -> None:
         has_taken_work = info.claims != self._claims_before_start
@@ -132,6 +149,8 @@ class ProgramData:
         self._answered_checks += 1
         self.look()
         self._files.end_work(is_start_up=is_first)
+        if is_first:
+            self._next_check_at = 0.0  # the first result must carry the warnings of the start-up
 
         if self.is_stale and not (is_first and self._is_restarted):
             log.info("study %s: restarting its script, because %s changed", self._study.name, self._describe_change())
@@ -172,7 +191,7 @@ class ProgramData:
             self._record_change(self._files.revision, needs_restart=True)
 
         report = self._record.report
-        warnings = self._files.find_warnings(has_changed=bool(report.state.changes))
+        warnings = self._files.find_warnings()
         if report.needs_restart and self._files.changed_file:
             warnings.append(f"{self._describe_change()} has changed.")
         return replace(report, state=replace(report.state, packages=self._packages), warnings=warnings)
@@ -216,7 +235,7 @@ class ProgramData:
 
         state = DataState(changes=changes, validation_changes=previous.validation_changes + 1)
         report = DataReport(state=state, needs_restart=needs_restart)
-        self._record = replace(self._record, revision=revision, report=report)
+        self._record = replace(self._record, revision=revision, report=report, changed_at=wall_clock().timestamp())
         self._save()
 
     def _save(self) -> None:

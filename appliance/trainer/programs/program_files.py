@@ -11,8 +11,10 @@ from appliance.trainer.datasets.file_snapshot import FileSnapshot, take_program_
 from appliance.trainer.process import task_files
 from appliance.trainer.process.dataset_record import Evidence, ProgramRevisions
 from appliance.trainer.programs.repeated_changes import RepeatedChanges
+from appliance.trainer.programs.stale_files import StaleFiles, list_hidden
 from appliance.trainer.programs.write_log import Writes
 
+_MAX_NAMED_FILES = 3
 _WAL_SUFFIX = "-wal"
 _WAL_INDEX_SUFFIX = "-shm"
 
@@ -82,7 +84,7 @@ class ProgramFiles:
 
         self._known = list_files(data, skipped)
         self._outputs = revisions.read_outputs().keys() & self._known.files.keys()
-        self._earlier_outputs = set(self._outputs)
+        self._stale = StaleFiles()
         self.revision = revisions.count(data, self._known, self._outputs, Evidence.POSSIBLE)
         repeated.begin_run()
 
@@ -90,13 +92,22 @@ class ProgramFiles:
     def roots(self) -> tuple[Path, ...]:
         return self._known.roots
 
+    def find_stale_files(self, workspace_files: Collection[str], changed_at: float) -> StaleFiles:
+        """Return and follow what a program wrote before a change. Call this before the program starts."""
+        hidden = [path for root in self.roots for path in list_hidden(root, self._skipped)]
+        self._stale = StaleFiles([*self._outputs, *hidden, *workspace_files], changed_at)
+        return self._stale
+
     def look(self, data: Data, read_writes: Callable[[], Writes]) -> None:
         """Update ``revision``. ``read_writes`` returns the program's new log entries and its open files."""
         earlier = read_writes()
         self._writes.update(earlier)
         present = list_files(data, self._skipped)
+        self._stale.add_reads(self._writes.read)
+        removed = self._stale.refresh() - self._known.files.keys()  # the snapshots show the others
         later = read_writes()
         self._writes.update(later)
+        self._stale.add_reads(later.read)
 
         still_open = self._writes.written & (earlier.opened | later.opened)
         self._unfinished_writes = Writes(written=later.written | still_open, opened=earlier.opened | later.opened)
@@ -104,6 +115,9 @@ class ProgramFiles:
         changed = self._known.changed_files(present)
         if changed or data != self._data:
             self._on_change(data, present, changed)
+        if caches := [path for path in removed if not self._writes.has_written(path)]:
+            self.changed_file = min(caches)
+            self.revision = self._revisions.count(self._data, self._known, self._outputs, Evidence.CERTAIN)
 
     def end_work(self, *, is_start_up: bool) -> None:
         """Call this after a look for which the script waits. What it has written before explains no later change."""
@@ -117,8 +131,8 @@ class ProgramFiles:
             self.changed_file = min(ended)
             self.revision = self._revisions.count(self._data, self._known, self._outputs, Evidence.CERTAIN)
 
-    def find_warnings(self, *, has_changed: bool) -> list[str]:
-        """Return why the program may use old rows. ``has_changed`` is whether the data has changed in its study."""
+    def find_warnings(self) -> list[str]:
+        """Return why the program may use old rows."""
         warnings = []
         if self._known.has_omissions:
             warnings.append(task_files.TOO_MANY_FILES)
@@ -127,11 +141,14 @@ class ProgramFiles:
                 f"{min(self._repeated.tolerated)} changes in every round, so it counts as the script's own output. "
                 "If the script does not write it, this site may still use old rows: restart the trainer."
             )
-        if has_changed and not self.is_starting and self._earlier_outputs:
-            path = min(self._earlier_outputs)
+        if self._stale.read and not self.is_starting:
+            paths = sorted(self._stale.read)
+            names = ", ".join(paths[:_MAX_NAMED_FILES])
+            if len(paths) > _MAX_NAMED_FILES:
+                names += " and others"
             warnings.append(
-                f"A program wrote {path} before this site's data changed. If it is a cache, it may hold old rows: "
-                "remove it."
+                f"This site may still train on old rows: its program has read {names}, written before the data "
+                "changed. Remove a cache of rows, but keep a checkpoint."
             )
         return [escape_unprintable(text) for text in warnings]
 
@@ -159,7 +176,6 @@ class ProgramFiles:
         self._data = data
         self._known = present
         self._outputs = outputs
-        self._earlier_outputs -= changed
 
     def _is_own_change(self, path: str, present: FileSnapshot) -> bool:
         if self._writes.has_written(path):

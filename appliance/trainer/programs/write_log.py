@@ -1,5 +1,6 @@
 """The log in which a program's Python processes note the files of its dataset that they are about to write.
 
+After a change of the data, they also note which stale files they read.
 It needs only the standard library. It tells a program's output from an export, and is no security boundary.
 """
 
@@ -8,14 +9,18 @@ import json
 import os
 import stat
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from appliance.trainer.programs.native_writers import NativeWriterHook
+from appliance.trainer.programs.native_writers import NATIVE_READERS, NativeWriterHook
 
 _LOG_FILE = "writes"
+_STALE_FILE = "stale-files.json"
+_MAX_NOTED_READS = 100
+"""For each process. A cache may have a file for each row."""
+_READ = b"r"
 _WRITTEN = b"w"
 _OPENED = b"o"
 _PATH_ARGUMENTS = {
@@ -36,14 +41,17 @@ class Writes:
     Attributes:
         written: the files and directories that it has written, renamed or removed.
         opened: the files that it could write, but may only read, as a database or a memory map.
+        read: the stale files that it has read, as ``WriteLogs.describe`` has named them.
     """
 
     written: set[str] = field(default_factory=set)
     opened: set[str] = field(default_factory=set)
+    read: set[str] = field(default_factory=set)
 
     def update(self, other: "Writes") -> None:
         self.written |= other.written
         self.opened |= other.opened
+        self.read |= other.read
 
     def has_written(self, path: str) -> bool:
         """Return whether the program has written a file, or has changed a link or a directory that leads to it."""
@@ -64,8 +72,16 @@ class WriteLogs:
         self._pattern = f"*/{scratch.name}/{_LOG_FILE}"
         self._offsets: dict[Path, int] = {}
 
-    def describe(self, roots: Iterable[Path]) -> str:
-        """Return the argument of ``install_hooks`` for a dataset's files and directories."""
+    def describe(self, roots: Iterable[Path], stale: Mapping[str, tuple[int, int]]) -> str:
+        """Return the argument of ``install_hooks``. Raises OSError.
+
+        Args:
+            roots: the files and directories in which writes are noted.
+            stale: the device and the inode of each file whose reading is noted.
+        """
+        if stale:  # they may be too many for a variable
+            self._own_path.with_name(_STALE_FILE).write_text(json.dumps(stale))
+
         spellings = set()
         for root in roots:
             spellings.add(os.path.abspath(root))
@@ -75,9 +91,10 @@ class WriteLogs:
     def read(self) -> Writes:
         """Return the entries since the last call."""
         writes = Writes()
+        paths_by_kind = {_WRITTEN: writes.written, _OPENED: writes.opened, _READ: writes.read}
         for path in self._runs_dir.glob(self._pattern):
             for entry in self._read_entries(path):
-                paths = writes.written if entry.startswith(_WRITTEN) else writes.opened
+                paths = paths_by_kind.get(entry[:1], writes.opened)
                 paths.add(os.fsdecode(entry[1:]))
         return writes
 
@@ -99,17 +116,30 @@ def install_hooks(description: str) -> None:
     hooks = _Hooks(log_path, roots)
     sys.addaudithook(hooks.on_audit_event)
     sys.meta_path.insert(0, NativeWriterHook(hooks.on_native_write))
+    if hooks.unread:
+        sys.meta_path.insert(0, NativeWriterHook(hooks.on_read, NATIVE_READERS))
+
+
+def _load_stale_files(log_path: str) -> dict[tuple[int, int], str]:
+    try:
+        stale = json.loads(Path(log_path).with_name(_STALE_FILE).read_bytes())
+    except OSError:  # there are none
+        return {}
+    return {(device, inode): path for path, (device, inode) in stale.items()}
 
 
 class _Hooks:
     def __init__(self, log_path: str, roots: list[str]) -> None:
         self._log_path = log_path
         self._prefixes = tuple(os.path.join(root, "") for root in roots)
+        self._noted_reads = 0
+        self.unread = _load_stale_files(log_path)
 
     def on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             self._on_open(file=arguments[0], flags=arguments[2])
         elif event == "sqlite3.connect":
+            self.on_read(arguments[0])
             self._note(_OPENED, arguments[0], follows_link=True)
         elif event in _PATH_ARGUMENTS:
             for index in _PATH_ARGUMENTS[event]:
@@ -119,12 +149,29 @@ class _Hooks:
         self._note(_WRITTEN, file, follows_link=True)
         return file
 
+    def on_read(self, file: Any) -> Any:
+        """Note the first read of a stale file. This costs one ``stat``, and nothing unless the data has changed."""
+        if not self.unread or self._noted_reads >= _MAX_NOTED_READS:
+            return file
+        if not isinstance(file, str | bytes | os.PathLike):
+            return file
+
+        with contextlib.suppress(OSError, ValueError):
+            status = os.stat(file)
+            if path := self.unread.pop((status.st_dev, status.st_ino), None):
+                self._noted_reads += 1
+                self._append(_READ, path)
+        return file
+
     def _on_open(self, file: Any, flags: int) -> None:
         if flags & os.O_DIRECTORY:  # a temporary file without a name
             return
         if flags & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL | os.O_APPEND):
             self._note(_WRITTEN, file, follows_link=True)
-        elif flags & os.O_RDWR:
+            return
+
+        self.on_read(file)
+        if flags & os.O_RDWR:
             self._note(_OPENED, file, follows_link=True)
 
     def _note(self, kind: bytes, file: Any, *, follows_link: bool) -> None:
@@ -139,9 +186,11 @@ class _Hooks:
             real = os.path.realpath(given) if follows_link else _resolve_parent(Path(given))
             if not any(f"{path}/".startswith(self._prefixes) for path in (given, real)):
                 return
+            self._append(kind, real)
 
-            with open(self._log_path, "ab", buffering=0) as log:
-                log.write(kind + os.fsencode(real) + b"\0")
+    def _append(self, kind: bytes, path: str) -> None:
+        with open(self._log_path, "ab", buffering=0) as log:
+            log.write(kind + os.fsencode(path) + b"\0")
 
 
 def find_writable_files(pids: Iterable[int]) -> set[str]:

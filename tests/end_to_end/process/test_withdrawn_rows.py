@@ -21,6 +21,9 @@ from p2pfl_node import federate
 data = pathlib.Path(os.environ["P2PFL_DATA"])
 control = data.with_name(data.name + "-control")
 names = sorted(path.name for path in data.glob("*.json"))
+if not os.path.exists("names.pt"):
+    torch.save(names, "names.pt")
+torch.load("names.pt")
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 kept = {"epochs": 0}
@@ -72,6 +75,8 @@ def test_script_is_restarted_with_its_state_and_loses_no_round(tmp_path):
         # In epoch 3, the script reads its files again, and fails on the removed one.
         for epoch in (1, 3):
             until((control / f"began-{epoch}").exists, f"epoch {epoch} begins", within_s=200)
+            if epoch == 3:
+                until(lambda: "names.pt" in str(cluster.view("rows", "node1").notes), "the cache is named")
             (tmp_path / "node1" / f"{epoch}.json").unlink()
             (control / f"hold-{epoch}").unlink()
         cluster.wait_state("rows", "finished")
@@ -87,6 +92,7 @@ def test_script_is_restarted_with_its_state_and_loses_no_round(tmp_path):
         view = cluster.view("rows")
         assert {name: data.rounds for name, data in view.data.sites.items()} == {"node1": (3, 4)}
         assert "optimistic" in str(view.notes)
+        assert "cache" in str(view.shared_notes)
 
 
 @pytest.mark.release

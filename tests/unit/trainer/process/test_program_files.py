@@ -13,6 +13,7 @@ from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.data_check import DATA_CHECK_VARIABLE
 from appliance.site.work_orders import WorkOrder
+from appliance.trainer.loading.workspace import workspace_path
 from appliance.trainer.process import task_files
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.program_data import ProgramData
@@ -50,7 +51,7 @@ class ScriptSite:
         self.starts += 1
         scratch = self.root / "runs" / str(self.starts) / "tmp"
         scratch.mkdir(parents=True)
-        self.program = SimpleNamespace(scratch=scratch, variables={}, find_writable_files=set)
+        self.program = SimpleNamespace(scratch=scratch, variables={}, find_writable_files=set, bundled_files=["config"])
         watch = DatasetWatch("rows", lambda: {"rows": self.dataset})
         self.data = ProgramData(self.root / "trainer", ORDER, watch, repeated=self.repeated)
         self.data.follow(self.program, claims=0, is_restarted=is_restarted)
@@ -203,16 +204,55 @@ def test_write_ahead_log_of_the_scripts_own_database_is_output(site):
     assert not site.begin_work()
 
 
-@pytest.mark.slow
-def test_older_cache_is_named_and_its_removal_restarts_the_script(site):
-    site.run("open('rows/cache.pt', 'w').write('1')")
+@pytest.fixture(params=["rows", "rows/.cache", "workspace"])
+def outputs(site, request):
+    """A directory in which the script has written a cache and a checkpoint, before it was restarted for a change."""
+    directory = site.root / request.param
+    if request.param == "workspace":
+        directory = workspace_path(site.root / "trainer", ORDER.study)
+    directory.mkdir(parents=True, exist_ok=True)
+    site.run(f"for name in ('a.ckpt', 'cache.pt'): open(f'{directory}/{{name}}', 'w').write('1')")
     site.write("rows/train.npz", "new")
     assert site.begin_work()
-    assert "cache.pt" in site.data.check().warnings[0]
+    return directory
 
-    (site.root / "rows/cache.pt").unlink()
-    assert site.begin_work()
+
+@pytest.mark.slow
+def test_older_file_is_named_if_it_is_read_and_its_removal_restarts_the_script(site, outputs):
     assert not site.data.check().warnings
+
+    site.run(f"open('{outputs}/cache.pt'); open('rows/train.npz')")
+    [warning] = site.data.check().warnings
+    assert str(outputs / "cache.pt") in warning
+    assert "a.ckpt" not in warning
+    assert "train.npz" not in warning
+
+    (outputs / "cache.pt").unlink()
+    assert site.begin_work()
+    site.run(f"open('{outputs}/cache.pt', 'w'); open('{outputs}/cache.pt')")
+    assert not site.data.check().warnings
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", ["os.remove(path)", "open(path, 'w').write('2')"])
+def test_checkpoint_that_the_script_resumes_from_and_replaces_is_no_change(site, outputs, code):
+    site.run(f"path = '{outputs}/a.ckpt'; open(path); {code}")
+    assert not site.begin_work()
+    assert not site.data.check().warnings
+
+
+@pytest.mark.slow
+def test_native_read_is_seen_and_a_bundled_file_is_no_cache(site):
+    workspace = workspace_path(site.root / "trainer", ORDER.study)
+    site.write(workspace / "config", "1")
+    site.run("import pyarrow as pa, pyarrow.parquet as pq; pq.write_table(pa.table({'a': [1]}), 'rows/cache')")
+    site.write("rows/train.npz", "new")
+    assert site.begin_work()
+
+    site.run(f"import pyarrow.parquet as pq; pq.read_table('rows/cache'); open('{workspace}/config')")
+    [warning] = site.data.check().warnings
+    assert "rows/cache" in warning
+    assert "config" not in warning
 
 
 def test_file_that_appears_during_the_start_up_is_output(site):
