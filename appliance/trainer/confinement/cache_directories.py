@@ -12,7 +12,8 @@ from appliance.trainer.confinement.boundary import absolute_paths
 from appliance.trainer.confinement.landlock_rules import LandlockRules
 from appliance.trainer.confinement.working_directory import link_entries
 
-_SUBSTITUTE_HOME = ".cache/p2pfl-node/home"
+_SUBSTITUTE_HOME = ".local/share/p2pfl-node/home"
+"""Not in ~/.cache, which people delete, because code may save a checkpoint in its home."""
 _DIRECTORY_SUFFIXES = ("_HOME", "_DIR", "_CACHE")
 
 

@@ -228,6 +228,7 @@ print(json.dumps(opened))
         output, _ = process.communicate()
 
     assert json.loads(output) == []
+    assert (tmp_path / ".local/share/p2pfl-node/home/.new").is_dir()
 
 
 def test_boundary_is_outdated_by_a_new_dataset_or_a_replaced_file(tmp_path):
