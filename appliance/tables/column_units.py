@@ -13,6 +13,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.toml_text import format_key
 from appliance.protocol.expectations import DATE_UNIT, Expectation
 from appliance.protocol.settings import Data
+from appliance.tables.report_lines import GuessWarning
 from appliance.tables.value_matching import normalize_value
 
 _EXCEL_OFFSET = -25569
@@ -99,15 +100,16 @@ def find_date_error(column: str, example: float, *, is_days: bool, is_converted:
 
 
 def describe_undeclared_dates(column: str) -> str:
-    """Return the warning, to follow a column's name, that the study takes its dates as plain numbers.
+    """Return the warning that a study takes a column's dates as plain numbers.
 
     It is no error, because stored studies have no unit for their dates.
     """
-    return (
-        "holds dates, but the study takes it as plain numbers. They are read as days since 1970, which differ from "
-        f"another site's serial dates, as from Excel. In the study, set {format_key('expect', column, 'unit')} = "
-        f'"{DATE_UNIT}"'
+    text = (
+        f"{column} holds dates, but the study takes it as plain numbers. They are read as days since 1970, which "
+        "differ from another site's serial dates, as from Excel. In the study, set "
+        f'{format_key("expect", column, "unit")} = "{DATE_UNIT}"'
     )
+    return GuessWarning(escape_unprintable(text))
 
 
 def apply_range(values: NDArray[Any], expectation: Expectation, *, hides_few: bool) -> tuple[NDArray[Any], str]:

@@ -15,6 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
+from appliance.tables.column_units import describe_undeclared_dates
 from appliance.tables.identifiers import declared_id, describe_persons
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine, warning_line, with_file
@@ -193,6 +194,7 @@ def format_report(table: Table, options: Options) -> list[str]:
     matches = list(check_columns(table, options, labelled))
 
     lines: list[str] = [warning_line(text) for text in _class_like_target_warning(table, options, labelled)]
+    lines += [warning_line(describe_undeclared_dates(name)) for name in table.undeclared_dates]
     lines += _match_warnings(matches)
     lines += _describe_good_matches(matches)
     lines += table.mapping.describe_units()

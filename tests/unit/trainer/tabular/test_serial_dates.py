@@ -14,6 +14,7 @@ from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.feature_encoder import read_table
+from appliance.trainer.tabular.schema_check import format_report
 
 pytestmark = pytest.mark.slow
 
@@ -73,9 +74,11 @@ def test_dates_that_a_study_takes_as_plain_numbers_are_read_with_a_warning(tmp_p
     path = write(tmp_path / "t.csv", DATES)
     table = read(path, {"numbers": ["visit", "stay"]}, mode)
     assert table.numeric_column("visit").tolist() == DAYS
-    assert "expect.visit.unit" in str(table.warnings)
-    assert "expect.stay.unit" not in str(table.warnings)
-    assert "expect.visit.unit" not in str(read(path, DECLARED, mode).warnings)
+    assert not read(path, DECLARED, mode).undeclared_dates
+
+    options = parse_options({"label": "y", "classes": ["0", "1"], "numbers": ["visit", "stay"]})
+    [warning] = [line for line in format_report(table, options) if getattr(line, "is_guess", False)]
+    assert "expect.visit.unit" in warning
 
 
 def test_split_that_starts_at_a_date_takes_its_column_as_dates(tmp_path):
