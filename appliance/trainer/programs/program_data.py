@@ -140,7 +140,7 @@ class ProgramData:
     def is_check_requested(self) -> bool:
         return self._program is not None and _request_path(self._program).exists()
 
-    def answer_check(self) -> bool:
+    def answer_check(self, *, sees_new_dataset: bool = False) -> bool:
         """Let the script that waits for a check continue, or else return True: it must be restarted.
 
         A script that was restarted for a change does one work in any case, so that steady changes stall nothing.
@@ -152,8 +152,9 @@ class ProgramData:
         if is_first:
             self._next_check_at = 0.0  # the first result must carry the warnings of the start-up
 
-        if self.is_stale and not (is_first and self._is_restarted):
-            log.info("study %s: restarting its script, because %s changed", self._study.name, self._describe_change())
+        if (self.is_stale or sees_new_dataset) and not (is_first and self._is_restarted):
+            changed = self._describe_change() if self.is_stale else "another dataset"
+            log.info("study %s: restarting its script, because %s changed", self._study.name, changed)
             return True
         if self._program is not None:
             _request_path(self._program).unlink(missing_ok=True)

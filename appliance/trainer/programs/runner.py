@@ -26,6 +26,7 @@ from appliance.site.connection import AUXILIARY_VARIABLE
 from appliance.site.data_check import POLL_INTERVAL_S as CHECK_INTERVAL_S
 from appliance.site.work_orders import SiteInfo, WorkOrder
 from appliance.task_types.registry import task_type
+from appliance.trainer.confinement.launch import may_expose_export
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
@@ -295,7 +296,7 @@ class ProgramRunner:
             status = _wait_for_exit_or_request(program, data)
             if status is not None:
                 return status
-            if data.is_check_requested and data.answer_check():
+            if data.is_check_requested and data.answer_check(sees_new_dataset=self.sees_new_dataset(program)):
                 return _Outcome.DATA_CHANGED
 
             self.approvals.require(study)  # the operator may revoke the approval at any time
@@ -351,9 +352,11 @@ class ProgramRunner:
         return settings.boundary.has_replaced_data(program.boundary)
 
     def sees_new_dataset(self, program: Program) -> bool:
-        """Return whether a reload has added another dataset, which the running program could still open."""
+        """Return whether the running program could open another dataset, which a reload added or an export replaced."""
         if program.boundary is None:
             return False
+        if may_expose_export(program.boundary):
+            return True
         try:
             return program.boundary.lacks_any(self.read_datasets())
         except OperatorError:  # node.toml is unusable
