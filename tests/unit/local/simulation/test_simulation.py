@@ -137,7 +137,7 @@ class _ScaledUpdates(SiteBehavior):
 @pytest.mark.usefixtures("sequential")
 def test_oversized_update_is_limited_and_its_site_named(tmp_path: Path) -> None:
     run = _digits(SHARED, tmp_path)
-    list(run.run(3, Aggregation(), _ScaledUpdates(("site1",))))
+    list(run.run(3, Aggregation(norm_limit=True), _ScaledUpdates(("site1",))))
     assert run.events == Events(limited={"site1": [3]})
 
 
