@@ -100,6 +100,14 @@ def test_changed_or_added_file_restarts_the_script_and_counts_once(site, name):
     assert (report.state.changes, report.state.validation_changes, report.needs_restart) == (1, 1, False)
 
 
+def test_replaced_other_dataset_restarts_the_script_once_and_is_no_change(site):
+    assert site.data.answer_check(sees_new_dataset=True)
+    site.start(is_restarted=True)
+
+    assert not site.data.answer_check(sees_new_dataset=True)
+    assert not site.changes
+
+
 def test_removed_file_restarts_the_script(site):
     (site.root / "rows/train.npz").unlink()
     assert site.begin_work()

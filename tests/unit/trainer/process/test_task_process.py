@@ -80,7 +80,8 @@ class TrainerProcess:
         self.imported.touch()  # confined code can create no file in a directory above the trainer's
         self.approvals = Approvals(file.parent, "ask")
         task = TaskSettings("line_of_ours:make", code=code_digest("line_of_ours:make", directory))
-        self.study = Study("line", task=task, training=Training(epochs=20, batch_size=10, learning_rate=0.1))
+        training = Training(epochs=20, batch_size=10, learning_rate=0.1)
+        self.study = Study("line", task=task, training=training, privacy=Privacy("sealed"))
         self.node = Node(config.state)
         self.log = directory / "log"
         self.directory = config.state / "trainer"
@@ -249,7 +250,7 @@ def test_site_can_turn_personalization_off(tmp_path: Path) -> None:
         finally:
             process.kill()
     assert trainer.node.evaluations.get("line").gain.why == TURNED_OFF
-    assert not (trainer.directory / "own").exists()
+    assert not list(trainer.directory.glob("own/*"))
 
 
 def _evaluation_with_gain(node: Node) -> LocalEvaluation | None:
