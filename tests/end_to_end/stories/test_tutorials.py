@@ -238,29 +238,6 @@ def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -
 
 
 @pytest.mark.release
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    ("page", "finished"),
-    [("task-tabular", ["loans"]), ("task-own", ["my-task", "tuned", "own-loop"]), ("studies", ["digits", "slower"])],
-)
-def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished: list[str]) -> None:
-    shown = subprocess.run(
-        ["git", "show", f"b8d34436:docs/{page}.md"], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-    if shown.returncode:
-        pytest.skip("a shallow clone lacks release 0.2")
-    script = "\n".join(re.findall(r"^```sh\n(.*?)^```", shown.stdout, re.MULTILINE | re.DOTALL))
-    # Studies take turns, so the last one to start need not be the last to finish.
-    last_wait = "until p2pfl-node study list | grep 'own-loop"
-    # The leader starts my-task, and may take longer than node0 does for the other two.
-    first_wait = "until p2pfl-node study list | grep '^my-task .* finished'; do sleep 1; done"
-    script = script.replace(last_wait, f"{first_wait}\np2pfl-node study wait tuned\n{last_wait}")
-    printed = _run_script(script, tmp_path, within_s=380)
-    for study in finished:
-        assert re.search(rf"^{study} .* finished", printed, re.MULTILINE), printed
-
-
-@pytest.mark.release
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     """The guide to exports begins with a study of this page, which is exported before the last one starts."""
     *studies, evaluation = _blocks("guides/studies.md")

@@ -98,7 +98,12 @@ def test_only_the_oversized_part_of_an_update_is_scaled_down_to_its_limit() -> N
     def model(weight: float, variance: float):
         return {"weight": np.array([weight], np.float32), "running_var": np.array([variance], np.float32)}
 
-    round_ = PlainSum(model(0, 0), [(model(1, 64), 10), (model(1, 64), 10), (model(100, 64), 10)], SHARED, aggregation=Aggregation(norm_limit=True))
+    round_ = PlainSum(
+        model(0, 0),
+        [(model(1, 64), 10), (model(1, 64), 10), (model(100, 64), 10)],
+        SHARED,
+        aggregation=Aggregation(norm_limit=True),
+    )
     assert limited_sites(round_.reports, Aggregation()) == ["node2"]
     limit = allowed_norms(round_.reports, Aggregation())["node2"].parameters
     assert limit < 10
