@@ -306,6 +306,9 @@ def routes() -> dict[str, list[str]]:
 def metrics() -> dict[str, list[str]]:
     """Return all metrics with their labels, from a node whose status has every field set."""
     samples = {name: _sample(kinds.type_info(_resolve(target))) for name, target in RESPONSES.items()}
+    judged = samples["GET /v1/status"].judged
+    if hasattr(judged, "has_small_class"):  # it would withhold the validation metrics
+        msgspec.structs.force_setattr(judged, "has_small_class", False)
 
     class Node:
         def status(self) -> Any:

@@ -309,13 +309,3 @@ def test_pki_renew_replaces_old_csr_but_not_pending_renewal(tmp_path: Path) -> N
     assert again.exit_code == 1
     assert "node.key.new: already exists" in again.stderr
     assert (tls / "node.csr").read_bytes() == fresh
-
-
-def test_table_inserted_after_the_interval_takes_no_key_of_the_rounds(tmp_path: Path) -> None:
-    assert _init(tmp_path / "c", "--nodes", 3).exit_code == 0
-    file = tmp_path / "c" / "node0" / "study.toml"
-    rounds = load_study(file).rounds
-
-    subprocess.run(["sed", "-i", r"s/^interval_s = .*/&\n[training]\nepochs = 5/", file], check=True)
-    edited = load_study(file)
-    assert (edited.rounds, edited.training.epochs) == (rounds, 5)

@@ -67,7 +67,9 @@ def outcome(function, *arguments):
 
 def training_inputs(path, options):
     dataset = read_dataset(path, parse_options(options), ColumnMapping())
-    return dataset.features.tobytes(), [note for note in dataset.notes if note.startswith("WARNING")]
+    warnings = [note for note in dataset.notes if note.startswith("WARNING")]
+    # Advice on the study's file concerns only training.
+    return dataset.features.tobytes(), [warning for warning in warnings if "expect." not in warning]
 
 
 def prediction_inputs(path, options):

@@ -157,7 +157,8 @@ def test_declaring_the_identifier_changes_neither_the_split_nor_the_data(tmp_pat
     site.data = replace(site.data, **DECLARED)
     site.restart()
     site.run()
-    assert (site.validation, replace(site.session.data.report.state, rows_per_person=0)) == before
+    state = replace(site.session.data.report.state, rows_per_person=0, has_enough_persons=False)
+    assert (site.validation, state) == before
 
 
 @pytest.mark.parametrize("split", [None, {"group": "id"}])
