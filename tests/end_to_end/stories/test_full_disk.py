@@ -59,6 +59,7 @@ def test_node_on_full_disk_waits_for_space_and_resumes(
     until(lambda: any("the disk is full" in fault for fault in _faults(node)), "the fault in its status")
     # After a restart it must persist a term and a vote. It can't, so it waits.
     node.kill()
+    _fill(small_disk)  # the write that has failed may have freed its temporary file
     node.start({"NOTIFY_SOCKET": str(systemd.path)})
     until(lambda: "is waiting for space" in node.log(), "the node logs that its disk is full", within_s=60)
     result = subprocess.run(cli("status", "--config", node.config_path), capture_output=True, text=True, check=False)
