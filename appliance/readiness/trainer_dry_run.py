@@ -55,7 +55,7 @@ class _ReadinessJob(Job[DryRunResult], frozen=True):
 
 
 def confine_dry_run(order: DryRunOrder, config: Config, trainer_dir: Path) -> Boundary | None:
-    """Confine this process for good if the dry run needs that, or return the boundary for its worker.
+    """Confine this process permanently if the dry run needs that, or return the boundary for its worker.
 
     Raises UnconfinedError if the site can run no code of the study.
     """

@@ -74,7 +74,7 @@ class Ruleset:
             os.close(descriptor)
 
     def enforce(self) -> None:
-        """Restrict this thread for good, with the threads and processes that it starts."""
+        """Restrict this thread permanently, with the threads and processes that it starts."""
         enable = ctypes.c_ulong(1)
         unused = ctypes.c_ulong(0)
         _libc.prctl(_PR_SET_NO_NEW_PRIVS, enable, unused, unused, unused)

@@ -150,7 +150,7 @@ def _spawn_with_landlock(
 
 
 def confine_this_thread(boundary: Boundary) -> None:
-    """Confine this thread for good, with the threads and processes that it starts. This needs Landlock."""
+    """Confine this thread permanently, with the threads and processes that it starts. This needs Landlock."""
     variables = _enforce(boundary, os.environ)
     os.environ.update(variables)
     if "TMPDIR" in variables:
@@ -158,7 +158,7 @@ def confine_this_thread(boundary: Boundary) -> None:
 
 
 def confine_this_process(boundary: Boundary) -> bool:
-    """Apply a boundary for good. Return False if that needs ``execute``. Raises UnconfinedError."""
+    """Apply a boundary permanently. Return False if that needs ``execute``. Raises UnconfinedError."""
     if not can_confine():
         require_confinement(boundary)
         return True

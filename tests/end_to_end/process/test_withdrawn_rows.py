@@ -23,7 +23,7 @@ control = data.with_name(data.name + "-control")
 names = sorted(path.name for path in data.glob("*.json"))
 if not os.path.exists("names.pt"):
     torch.save(names, "names.pt")
-torch.load("names.pt")
+torch.load("names.pt", weights_only=True)
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 kept = {"epochs": 0}

@@ -17,6 +17,7 @@ import safetensors.torch
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.column_units import describe_undeclared_dates
 from appliance.tables.table import Table
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular import predict
@@ -68,8 +69,11 @@ def outcome(function, *arguments):
 def training_inputs(path, options):
     dataset = read_dataset(path, parse_options(options), ColumnMapping())
     warnings = [note for note in dataset.notes if note.startswith("WARNING")]
-    # Advice on the study's file concerns only training.
-    return dataset.features.tobytes(), [warning for warning in warnings if "expect." not in warning]
+    for name in options.get("numbers", ()):
+        if Table(path).summary(name).is_dates:  # only training compares sites, whose dates could differ
+            [advice] = [warning for warning in warnings if describe_undeclared_dates(name) in warning]
+            warnings.remove(advice)
+    return dataset.features.tobytes(), warnings
 
 
 def prediction_inputs(path, options):
