@@ -27,13 +27,16 @@ from tests.end_to_end.process.waiting import until
 pytestmark = pytest.mark.timeout(600)
 
 TOLERANCE = 1e-6
+CRASH_MARKER = "markers/crashed"
 
 
 @contextlib.contextmanager
 def started(folder, pythons):
     with contextlib.closing(BundleCluster(folder, 4, accept_code=True)) as cluster:
         for site, (node, python) in enumerate(zip(cluster.nodes.values(), pythons, strict=True)):
-            node_config = {"partition-id": site, "num-partitions": 4, "crash": str(folder / "crashed") * (site == 2)}
+            marker = folder / CRASH_MARKER
+            marker.parent.mkdir(exist_ok=True)  # confined code can create no file beside the cluster
+            node_config = {"partition-id": site, "num-partitions": 4, "crash": str(marker) * (site == 2)}
             node.reconfigure(
                 data={"digits": replace(node.config.data["digits"], node_config=node_config)},
                 trainer=replace(node.config.trainer, python=python),
@@ -94,7 +97,7 @@ class TestNumPy:
         kill_leader_and_app(cluster, "momentum")
         os.kill(cluster.processes("flower.follower")[0], signal.SIGKILL)
         assert difference_from_flower(cluster, "momentum", CASES, run_config) < TOLERANCE
-        assert (cluster.work_dir / "crashed").exists()
+        assert (cluster.work_dir / CRASH_MARKER).exists()
         with np.load(server_folder(cluster, "momentum") / "final_model.npz") as own:
             assert largest_difference(dict(own), dict(np.load(cluster.work_dir / "final_model.npz"))) < TOLERANCE
         assert "one round" in cluster.run("check", "momentum.toml", node="node1")
@@ -108,7 +111,7 @@ class TestNumPy:
 
     @pytest.mark.release
     def test_simulation_equals_the_cluster(self, cluster):
-        (cluster.work_dir / "crashed").touch()  # otherwise one ClientApp crashes once
+        (cluster.work_dir / CRASH_MARKER).touch()  # otherwise one ClientApp crashes once
         start(cluster, "simulated", CASES, {"case": "FedAvgM", "rounds": 2})
         assert "ServerApp" in assert_simulation_equals_cluster(cluster, "simulated")
 
