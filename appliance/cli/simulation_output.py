@@ -211,6 +211,11 @@ def _list_rounds(rounds: Sequence[int]) -> str:
 
 def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[str]:
     for site, name in site_names.items():
+        if rounds := events.stepless.get(site):
+            yield (
+                f"{name} was absent from {_list_rounds(rounds)}, and from the metrics of the model before each: "
+                f"{events.stepless_causes[site]}."
+            )
         if rounds := events.limited.get(site):
             yield f"Scaled down the update of {name} in {_list_rounds(rounds)} (aggregation.norm_limit)"
         if rounds := events.large.get(site):

@@ -18,6 +18,7 @@ Absence = Literal[
     "hours",
     "late",
     "repeated",
+    "no-step",
 ]
 SiteAbsence = Literal[Absence, "refused", "restoring"]
 """The reasons in a status. ``refused`` refines ``approval``, and ``restoring`` is a demoted member that is up."""
@@ -43,6 +44,7 @@ ABSENCE_TEXTS: dict[Absence, str] = {
     "hours": "outside its training hours",
     "late": "it did not finish in time",
     "repeated": "it was not in the first sum on this model",
+    "no-step": "its training took no step",
 }
 STUDY_REFUSED_TEXT = "it has refused the study"
 SITE_ABSENCE_TEXTS: dict[SiteAbsence, str] = {

@@ -152,6 +152,12 @@ class PinnedFilesError(OperatorError):
     kind = "pinned-files"
 
 
+class NoStepError(OperatorError):
+    """A site's training has not stepped the model, so the site is absent from that round."""
+
+    kind = "no-step"
+
+
 class PrivacyError(OperatorError):
     """A site may release nothing more about its rows: their privacy budget is spent, or the study has no budget."""
 

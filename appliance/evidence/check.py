@@ -60,6 +60,7 @@ ABSENCE_TEXTS = {
     "hours": "outside its training hours",
     "late": "it did not finish in time",
     "repeated": "it was not in the first sum on this model",
+    "no-step": "its training took no step",
     "refused": "it has refused the study",
 }
 

@@ -62,6 +62,7 @@ class SetStudyState(_Request, frozen=True, tag="Steer"):
         differing: set if a leader stops an analysis because these sites have computed another question or result.
         digest: the study's digest, because a name can be reused. From protocol 3.
         spent: set if a node stops a private script's study because these sites have spent their privacy budgets.
+        stepless: set if a node pauses a study because it needs these sites, whose training takes no step.
     """
 
     study: StudyName
@@ -69,6 +70,7 @@ class SetStudyState(_Request, frozen=True, tag="Steer"):
     differing: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     digest: Digest | UnsetType = UNSET
     spent: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+    stepless: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):

@@ -24,7 +24,7 @@ from appliance.federation.secagg.encoding import incompressible_bytes
 from appliance.jobs.site_python import trainer_python
 from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
-from appliance.local.simulation.site import SiteSetup, Submission, create_initial_model
+from appliance.local.simulation.site import SiteSetup, Submission, create_initial_model, train_until_stepped
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import LOSS, MetricSpec, find_reported_metric
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
@@ -34,6 +34,7 @@ from appliance.readiness.participation import find_exclusion
 from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
+from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.log_levels import errors_only
@@ -79,7 +80,7 @@ def dry_run_program(
         if study.trains_at(config.node) and not study.is_evaluation_only:
             train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
             began_at = system_clock()
-            update = site.execute(train_order, model)
+            update = train_until_stepped(site, train_order, model)
             slow_warning = slow_round_warning(study.rounds, system_clock() - began_at, site.without_advance_s)
             before = update.local_metrics or local_counts(train_order, update.result).metrics()
 
@@ -106,7 +107,7 @@ def dry_run_program(
         trained = None if update is None else update.weights
         lines += report_initial_tensors(model, trained, base)
     if update is not None and has_same_parameters(model, update.weights):
-        lines.append(format_warning(_UNCHANGED_WARNING))
+        lines += _report_unchanged_weights(model)
 
     if slow_warning:
         lines.append(format_warning(slow_warning))
@@ -123,6 +124,13 @@ def dry_run_program(
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+def _report_unchanged_weights(model: bytes) -> list[str]:
+    """Warn, unless the script uses ``federate``, which has failed already if it can tell that no step was taken."""
+    if ScriptMetadata.decode(read_metadata(model)).format:
+        return report_rows("weights", ["unchanged by this round, as at a learning rate of 0"])
+    return [format_warning(_UNCHANGED_WARNING)]
 
 
 def _report_privacy(config: Config, study: Study, update: Submission | None) -> list[str]:

@@ -116,6 +116,13 @@ ABSENCES: dict[SiteAbsence | None, Problem] = {
         command=STATUS_COMMAND,
         service_command="journalctl -u p2pfl-trainer",
     ),
+    "no-step": Problem(
+        kind="site-no-step",
+        message=_MISSING,
+        remedy="The cause and its remedy are only shown on {node}. It tries again in the next round, or "
+        "once the study is paused and resumed.",
+        command=STATUS_COMMAND,
+    ),
     "approval": Problem(
         kind="site-approval",
         message=_MISSING,

@@ -7,6 +7,7 @@ from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.messages import RoundAnnouncement
 from appliance.protocol.model_metadata import TRAINING_ROUND
@@ -20,10 +21,18 @@ SPENT_DELAY_S = 15.0
 _REQUEST_ID_BYTES = 16
 
 
-def _request_id(subject: str) -> bytes:
+def derive_request_id(subject: str) -> bytes:
     """Derive a request's id from a text that identifies the request. A deterministic id makes retries idempotent."""
     digest = hashlib.sha256(subject.encode()).digest()
     return digest[:_REQUEST_ID_BYTES]
+
+
+def can_close_without(
+    absent: Collection[NodeName], studies: Studies, state: StudyState, members: Collection[NodeName]
+) -> bool:
+    """Return whether a study's next round can close with its other sites, except those that have refused it."""
+    not_refusing = {site for site in state.sites(members) if state.approvals.get(site) is not False}
+    return studies.build_plan(state).can_close_with(not_refusing.difference(absent), members)
 
 
 class AutoApprover:
@@ -54,7 +63,7 @@ class AutoApprover:
 
             if not self._retry.try_attempt(state.digest, now):
                 return []
-            request_id = _request_id(f"{self._node} {state.digest} {state.started_at}")
+            request_id = derive_request_id(f"{self._node} {state.digest} {state.started_at}")
             approval = SetApproval(study=state.study.name, digest=state.digest, approves=True)
             return [SubmitRequest(id=request_id, change=approval)]
         return []
@@ -69,7 +78,7 @@ class DisagreementReporter:
 
     def poll(self, plan: RoundPlan, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
         """Return the request that stops the analysis and names the ``differing`` sites, if an attempt is due."""
-        request_id = _request_id(f"{self._node} {plan.base} {plan.round} stop")
+        request_id = derive_request_id(f"{self._node} {plan.base} {plan.round} stop")
         change = SetStudyState(study=plan.study.name, to="stop", differing=differing)
         if not self._retry.try_attempt(request_id, now):
             return []
@@ -104,8 +113,7 @@ class SpentBudgetReporter:
         spent = tuple(sorted(site for site, absence in announcement.absent.items() if absence == "privacy"))
         if spent[:1] != (self._node,):
             return []
-        not_refusing = {site for site in state.sites(members) if state.approvals.get(site) is not False}
-        if studies.build_plan(state).can_close_with(not_refusing.difference(spent), members):
+        if can_close_without(spent, studies, state, members):
             return []
 
         subject = f"{self._node} {state.digest} {state.started_at} {announcement.round} spent"
@@ -116,4 +124,4 @@ class SpentBudgetReporter:
             return []
 
         change = SetStudyState(study=state.study.name, to="stop", digest=state.digest, spent=spent)
-        return [SubmitRequest(id=_request_id(subject), change=change)]
+        return [SubmitRequest(id=derive_request_id(subject), change=change)]

@@ -25,6 +25,7 @@ class ParticipantPhase(Enum):
     AWAITING_SUM = "waiting for all masked updates to be summed"
     REJECTED = "update rejected, waiting for the next round"
     FAILED = "can't train now, waiting to retry"
+    NO_STEP = "took no step in this round, waiting for the next one"
     NOT_READY = "can't run this study, waiting for this site's data or setup to be corrected"
     OUTSIDE_HOURS = "waiting for the training hours"
     EXCLUDED = "not taking part"

@@ -3,7 +3,14 @@
 from collections.abc import Callable, Iterable
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.errors import DiskFullError, PrivacyError, StateError, UnaccountedError
+from appliance.common.errors import (
+    DiskFullError,
+    NoStepError,
+    OperatorError,
+    PrivacyError,
+    StateError,
+    UnaccountedError,
+)
 from appliance.common.ids import Digest
 from appliance.federation.rounds.actions import Action
 from appliance.federation.rounds.core import NodeCore
@@ -35,4 +42,6 @@ def absence_reason(error: Exception) -> Absence:
         return "storage"
     if isinstance(error, PrivacyError) and not isinstance(error, UnaccountedError):
         return "privacy"
+    if isinstance(error, OperatorError) and error.kind == NoStepError.kind:
+        return "no-step"
     return "task"

@@ -19,7 +19,10 @@ def validate_result(order: WorkOrder, samples: int, weights: Buffer, open_model:
     """Raise RemoteError unless a trainer's result fits its work order."""
     needs_samples = order.kind != INITIAL_MODEL and not order.is_validation_only
     if needs_samples and not samples:
-        raise RemoteError("samples is missing: give the number of training samples")
+        raise RemoteError(
+            "samples is missing or 0: give the number of training samples. If this site's training set is empty, "
+            "check its data"
+        )
 
     layout = _expected_layout(order, weights, open_model)
     validate_update(weights, layout)

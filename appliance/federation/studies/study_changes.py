@@ -16,6 +16,7 @@ from appliance.federation.studies.data_history import DataHistory
 from appliance.federation.studies.provenance import find_origins
 from appliance.federation.studies.state import Progress, State, StudyState
 from appliance.protocol.operator_requests import CommittedChange, SetApproval, SetStudyState, StartStudy
+from appliance.protocol.stored_texts import PAUSED_WITHOUT_STEP
 from appliance.protocol.versioning import ALL_ROWS_VERSION, ANCESTRY_VERSION, PROVENANCE_VERSION, STUDY_SITES_VERSION
 
 _STATE_TRANSITIONS: dict[str, tuple[State, str]] = {
@@ -101,6 +102,8 @@ def set_state(state: StudyState, by: NodeName, change: SetStudyState) -> str:
             f"{by} reports that the privacy budget is spent at {format_names(change.spent)}, after "
             f"{state.trained_rounds} of {state.study.rounds.last} rounds"
         )
+    if target == "paused" and change.stepless:
+        state.state_reason = PAUSED_WITHOUT_STEP + format_names(change.stepless)
     is_resumed = state.study.is_trial and target == "open"
     state.progress = replace(state.progress, failures=0, is_resumed=is_resumed)
     return ""

@@ -8,7 +8,7 @@ from appliance.common.ids import NodeName, compute_digest
 from appliance.federation.runtime.work_results import local_counts
 from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
-from appliance.local.simulation.site import create_initial_model
+from appliance.local.simulation.site import create_initial_model, train_until_stepped
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.study import Study
 from appliance.site.script_metadata import ScriptMetadata
@@ -33,7 +33,7 @@ def train_alone(site: ProgramSite, name: NodeName, study: Study, base: BaseModel
     for number in range(1, (study.rounds.last or 0) + 1):
         order = log.work_order(name, TRAINING_ROUND, compute_digest(model))
         order = replace(order, round=order.round + number, study_round=number, schedule_round=number)
-        weights = site.execute(order, model).weights
+        weights = train_until_stepped(site, order, model).weights
         tensors = read_tensors(model) | read_tensors(weights)
         model = load_bytes(compose_file(tensors, metadata))
 

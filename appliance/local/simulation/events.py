@@ -13,6 +13,8 @@ class Events:
         rollbacks: a message for each rollback or invalid sum, with its round and reason.
         limited: for each site whose update exceeded the norm limit, the rounds in which it did.
         large: for each site whose norm was far above the others' without a limit, the rounds in which it was.
+        stepless: for each site whose training took no step, the rounds from which it was therefore absent.
+        stepless_causes: for each such site, the latest cause with its remedy.
         rejected: for each site whose sealed update was rejected, the latest reason.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         shares: by site, how its shares of values differ from the other sites' shares.
@@ -32,6 +34,8 @@ class Events:
     rollbacks: list[str] = field(default_factory=list)
     limited: dict[NodeName, list[int]] = field(default_factory=dict)
     large: dict[NodeName, list[int]] = field(default_factory=dict)
+    stepless: dict[NodeName, list[int]] = field(default_factory=dict)
+    stepless_causes: dict[NodeName, str] = field(default_factory=dict)
     rejected: dict[NodeName, str] = field(default_factory=dict)
     outliers: dict[NodeName, str] = field(default_factory=dict)
     unaccounted: dict[NodeName, float] = field(default_factory=dict)

@@ -1,7 +1,7 @@
 """Runs the rounds of one simulated study: gives out the work orders, aggregates the results, and commits them."""
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -10,11 +10,13 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.norm_limits import large_norms, limited_sites
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.trees.queries import CountTotals
-from appliance.common.errors import OperatorError
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import NoStepError, OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.federation.rounds.participation import is_unaccounted
+from appliance.federation.rounds.stepless_rounds import MAX_ATTEMPTS
 from appliance.federation.runtime.work_results import local_counts, shared_result
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.encoding import LocalResult
@@ -69,13 +71,14 @@ class SimulatedLeader:
         total = Counts.empty_for(plan.initial)
         evaluated: dict[NodeName, Counts] = {}
 
-        def execute_at(name: NodeName) -> Submission:
-            return self._sites[name].execute(orders[name], base)
+        # The statistics round precedes the training rounds, which count from 1.
+        round_ = 0 if plan.kind == STATISTICS_ROUND else log.state.trained_rounds + 1
+        eligible = log.eligible_sites
 
         def results() -> _Results:
             nonlocal total
-            submissions = self._group.map(execute_at, list(orders))
-            for (name, order), submission in zip(orders.items(), submissions, strict=True):
+            for name, submission in self._collect(orders, base, round_):
+                order = orders[name]
                 self._record_submission(name, order, submission)
                 if plan.kind != STATISTICS_ROUND:
                     evaluated[name] = local_counts(order, submission.result)
@@ -83,10 +86,9 @@ class SimulatedLeader:
                     self._record_withholding(name, order, submission, evaluated[name])
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
-                yield name, self._behavior.result(name, plan, base, result)
+                if name in eligible:
+                    yield name, self._behavior.result(name, plan, base, result)
 
-        # The statistics round precedes the training rounds, which count from 1.
-        round_ = 0 if plan.kind == STATISTICS_ROUND else log.state.trained_rounds + 1
         if plan.uses_secagg:
             rollback_reason = self._commit_secure_sum(results(), round_)
         else:
@@ -96,6 +98,46 @@ class SimulatedLeader:
             self._check_labels(name, counts, total)
         self.site_counts = evaluated
         return total
+
+    def _collect(
+        self, orders: Mapping[NodeName, WorkOrder], base: bytes, round_: int
+    ) -> Iterator[tuple[NodeName, Submission]]:
+        """Yield the sites' results. Sites without a step train again if the round needs them, or else are absent."""
+
+        def execute_at(name: NodeName) -> Submission | NoStepError:
+            try:
+                return self._sites[name].execute(orders[name], base)
+            except NoStepError as error:
+                return error
+
+        names = list(orders)
+        for _ in range(MAX_ATTEMPTS):
+            stepless: dict[NodeName, NoStepError] = {}
+            for name, outcome in zip(names, self._group.map(execute_at, names), strict=True):
+                if isinstance(outcome, NoStepError):
+                    stepless[name] = outcome
+                else:
+                    yield name, outcome
+
+            if not stepless or self.log.can_close_without(stepless):
+                self._record_absences(stepless, round_)
+                return
+            names = list(stepless)
+
+        sites = format_names([self._group.labels[name] for name in names])
+        context = f"{self.log.plan.name} can't close without {sites}. In {MAX_ATTEMPTS} attempts"
+        first = stepless[names[0]]
+        raise first.with_cause(f"{context} at {self._group.labels[names[0]]}, {first.cause}")
+
+    def _record_absences(self, stepless: Mapping[NodeName, NoStepError], round_: int) -> None:
+        self.log.set_absent(stepless)
+        for site, error in stepless.items():
+            cause = escape_unprintable(str(error))
+            if self.events.stepless_causes.get(site) != cause:  # the summary may be hours away
+                text = f"{escape_unprintable(self._group.labels[site])} is absent from round {round_}: {cause}."
+                logger.warning("%s", wrap(text, width=80))
+            self.events.stepless.setdefault(site, []).append(round_)
+            self.events.stepless_causes[site] = cause
 
     def _check_labels(self, site: NodeName, counts: Counts, total: Counts) -> None:
         """Apply a node's check of two classes."""
@@ -116,7 +158,7 @@ class SimulatedLeader:
             sealed.add(site, result)
 
         self.events.rejected |= sealed.rejections
-        num_accepted = len(self._sites) - len(sealed.rejections)
+        num_accepted = len(log.present_sites) - len(sealed.rejections)
         if num_accepted < log.updates_needed:
             name, reason = next(iter(sealed.rejections.items()))
             site = self._group.labels[name]

@@ -3,10 +3,11 @@
 The state machine then decides, as in a cluster, on the best model, on rollbacks, and when the study pauses or ends.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, NodeName, compute_digest
 from appliance.federation.rounds import rollbacks
 from appliance.federation.studies.best_model import EvaluatedModel
@@ -25,7 +26,7 @@ _COHORT_ID = bytes(32)
 
 
 class SimulatedLog:
-    """The log of one study, in whose rounds all sites take part.
+    """The log of one study.
 
     Attributes:
         state: the study's replicated state.
@@ -34,6 +35,7 @@ class SimulatedLog:
     def __init__(self, study: Study, initial: InitialModel, model: bytes, sites: Sequence[NodeName]) -> None:
         """Start the study, and commit its initial model."""
         self._sites = tuple(sorted(sites))
+        self._absent: dict[NodeName, Absence] = {}
         self._models = {initial.digest: model}
         self._studies = Studies()
         self._studies.protocol = PROTOCOL_VERSION
@@ -74,6 +76,30 @@ class SimulatedLog:
         trainers = self.state.study.training_sites(self._sites)
         return min(len(trainers), self.plan.updates_needed(self._sites))
 
+    @property
+    def eligible_sites(self) -> tuple[NodeName, ...]:
+        """The sites whose updates the next round may use. After a rollback, a sum needs the same sites again."""
+        return self.plan.required_cohort(self._sites) or self._sites
+
+    @property
+    def present_sites(self) -> tuple[NodeName, ...]:
+        """The sites of the round that is being committed."""
+        return tuple(site for site in self._sites if site not in self._absent)
+
+    def can_close_without(self, absent: Collection[NodeName]) -> bool:
+        """Return whether the next round can do without these sites."""
+        if self.plan.required_cohort(self._sites) is not None:
+            return set(absent).isdisjoint(self.eligible_sites)
+        trainers = self.state.study.training_sites(set(self._sites).difference(absent))
+        return len(trainers) >= self.updates_needed
+
+    def set_absent(self, stepless: Collection[NodeName]) -> None:
+        """Record which sites the next round lacks: those without a step, and those that are not eligible."""
+        eligible = self.eligible_sites
+        self._absent = {site: "repeated" for site in self._sites if site not in eligible}
+        for site in stepless:
+            self._absent[site] = "no-step"
+
     def work_order(self, site: NodeName, kind: RoundKind, base: Digest) -> WorkOrder:
         """Return the order that a site's node would give in the next round."""
         round_ = self._studies.next_round
@@ -92,7 +118,8 @@ class SimulatedLog:
             base=plan.base,
             roster=_COHORT_ID,
             digest=plan.base,
-            members=self._sites,
+            members=self.present_sites,
+            absent=self._absent,
             holders=self._sites,
             voters=len(self._sites),
             reports=reports,
@@ -117,7 +144,7 @@ class SimulatedLog:
                 version=entry.version - 1,
                 digest=plan.base,
                 metrics=metrics,
-                absent=frozenset(),
+                absent=frozenset(self._absent),
                 members=len(self._sites),
             )
             if target := rollbacks.for_metrics(self._studies, plan, self._models, head):
@@ -129,7 +156,7 @@ class SimulatedLog:
             entry = replace(entry, digest=compute_digest(model))
             self._models[entry.digest] = model
         cohort_id = _COHORT_ID if plan.uses_secagg else b""
-        self._commit(replace(entry, updates=len(self._sites), roster=cohort_id))
+        self._commit(replace(entry, updates=len(self.present_sites), absent=self._absent, roster=cohort_id))
         return ""
 
     def commit_invalid_sum(self, reason: str) -> None:

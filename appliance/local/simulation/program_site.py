@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
-from appliance.common.errors import OperatorError
+from appliance.common.errors import NoStepError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.consent.privacy_limit import find_budget_conflict
@@ -157,7 +157,9 @@ class ProgramSite:
             result = assignment.wait()
             if self._study.is_private_script and order.kind == FINAL_EVALUATION:
                 self._wait_for_evaluation()
-        except OperatorError:
+        except OperatorError as error:
+            if error.kind == NoStepError.kind:  # the program keeps running, and may train again
+                raise NoStepError.from_fields(error.fields) from None
             if self._program is not None:
                 self._program.wait(FAILURE_EXIT_TIMEOUT_S)
             for text in assignment.notices.values():  # the simulation ends without its summary

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Protocol
 
 from appliance.aggregation.initial_model import describe_initial_model, initial_model_chunks
-from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.errors import NoStepError, OperatorError, RemoteError
 from appliance.common.ids import DataName, NodeName, compute_digest
+from appliance.federation.rounds.stepless_rounds import MAX_ATTEMPTS
 from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import INITIAL_MODEL, Metrics
 from appliance.protocol.settings import Data, Machine
@@ -68,6 +69,14 @@ class SiteTrainer(Protocol):
 
     def execute(self, order: WorkOrder, base: bytes | None) -> Submission:
         """Do the work on the model with the digest ``order.base``. Raises OperatorError."""
+
+
+def train_until_stepped(site: SiteTrainer, order: WorkOrder, base: bytes) -> Submission:
+    """Do a round that needs this site, as often as a node would while it takes no step. Raises OperatorError."""
+    for _ in range(MAX_ATTEMPTS - 1):
+        with contextlib.suppress(NoStepError):
+            return site.execute(order, base)
+    return site.execute(order, base)
 
 
 def create_initial_model(site: SiteTrainer, study: Study, base: BaseModel | None) -> tuple[InitialModel, bytes]:

@@ -23,7 +23,7 @@ PROBLEM_LOG_DELAY_S = 10.0
 """A problem is logged only after it has lasted this long. A restarted node is back within this time."""
 
 _LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped", LEFT_OUT.kind, UPDATES_MISSING.kind})
-_ROUND_ABSENCES = frozenset({"site-task", "site-approval", "site-privacy", "site-late", "site-trainer"})
+_ROUND_ABSENCES = frozenset({"site-task", "site-no-step", "site-approval", "site-privacy", "site-late", "site-trainer"})
 """The absences that the status shows only while a study is running."""
 
 log = logging.getLogger(__name__)

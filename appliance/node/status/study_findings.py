@@ -14,7 +14,7 @@ from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
 from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY, LOSS, describe_deterioration
 from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
-from appliance.protocol.stored_texts import display_text
+from appliance.protocol.stored_texts import display_text, parse_stepless_sites
 from appliance.protocol.study import Study
 from appliance.sdk.views.problems import ProblemView
 from appliance.task_types.registry import task_type
@@ -101,6 +101,8 @@ def pause_problems(state: StudyState, problem: Problem) -> Iterator[ProblemView]
     if state.state == "paused" and state.state_reason == PAUSED_AFTER_FAILURES:
         reason = _latest_rollback_reason(state)
         yield report(problem, study=state.study.name, reason=display_text(reason))
+    elif state.state == "paused" and (sites := parse_stepless_sites(state.state_reason)):
+        yield report(table.PAUSED_WITHOUT_STEP, study=state.study.name, sites=sites)
 
 
 def _latest_rollback_reason(state: StudyState) -> str:

@@ -9,13 +9,14 @@ from typing import Any
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site.client import Site
 from appliance.site.data_check import await_data_check
 from appliance.site.own_model import PersonalReport
 from appliance.site.payloads import to_count
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
+from appliance.site.pytorch.gradient_scalers import GradientScalers
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices, format_names, is_simulated, print_line
@@ -24,6 +25,7 @@ from appliance.site.pytorch.personal_epochs import PersonalSite, Start, leave_ow
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule
 from appliance.site.pytorch.script_module import LocalTensors, ScriptModule, SharedTensors
+from appliance.site.pytorch.step_watch import StepWatch
 from appliance.site.script_metadata import ScriptMetadata, digest_value
 from appliance.site.work import Work
 
@@ -78,6 +80,8 @@ class FederatedLoop:
             "gradients": self._gradients,
         }
         self._kept = KeptObjects(arguments.keep, {**own_state, **(trainer_state or {})})
+        self._scalers = GradientScalers(arguments.keep)
+        self._steps = StepWatch(self._module.root, self._gradients, self._scalers)
         self._model_copies = self._module.find_copies(arguments.keep)
         self._ranks = Ranks()
         self._evaluator = Evaluator(evaluate, arguments.val_samples, self._module, self._ranks, notices)
@@ -218,6 +222,14 @@ class FederatedLoop:
             await_data_check()
 
     def _check_work(self, work: Work) -> None:
+        needs_samples = not work._defines_metrics and not work.order["is_validation_only"]
+        if needs_samples and not self._train_samples:
+            raise OperatorError(
+                "this site's training set is empty: train_samples is 0",
+                kind=ENVIRONMENT_FAILED,
+                remedy="check the dataset's path, and the script's filters and split. A site that only evaluates "
+                "belongs in the study's rounds.validation_only",
+            )
         if work.study["privacy"]["epsilon"] is not None:
             problem = (
                 "the study has privacy.epsilon without privacy.mechanism, so nothing would add noise; train with "
@@ -394,13 +406,17 @@ class FederatedLoop:
         self._send_notices()
         frozen_sums = self._module.frozen_sums()
         global_buffers = self._module.copy_statistics() if self._own_buffers else {}
-        with self._gradients.watching():
+        with self._gradients.watching(), self._steps.watching():
             for done in range(0, len(numbers), stride):
                 if self._must_end(done / len(numbers)):
                     return
                 self.part = numbers[done : done + stride]
                 yield numbers[done]
         self._module.require_frozen_unchanged(frozen_sums)
+        failure = self._steps.find_failure()
+        if self._ranks.all(failure is not None) and failure is not None:
+            self._fail_without_step(store, round_, failure)
+            return
         if self._own_buffers:
             self._report_replaced_buffers(global_buffers)
             self._own_buffers = {}
@@ -414,6 +430,16 @@ class FederatedLoop:
             store.remove(round_.number)
             raise
         self._state_round = round_.number
+
+    def _fail_without_step(self, store: KeptStateStore, round_: Round, failure: OperatorError) -> None:
+        """Leave this round. The node may ask for it again, or for the next one."""
+        self._steps.save_failed_attempt(store, round_.number)
+        self._ranks.barrier()
+        self._send_notices()
+        if self._work is not None:
+            self._work.fail(failure)
+            if not is_simulated():
+                print_line(f"Round {round_.number} sends nothing, because {failure}.")
 
     def _report_replaced_buffers(self, global_buffers: Mapping[str, Tensor]) -> None:
         """Name the constants in which sites differ, because they may come from a site's data."""

@@ -35,15 +35,13 @@ class PendingGradients:
         self._applied: dict[int, tuple[Tensor, Tensor, int]] = {}
         """For each optimizer, one parameter, with the gradient of its latest step and that gradient's version."""
 
-    @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
+    def watching(self) -> contextlib.AbstractContextManager[None]:
         """Observe the optimizers' steps, so that gradients which they have applied need not be stored."""
-        _register_step_hook()
-        _step_listeners.add(self._on_step)
-        try:
-            yield
-        finally:
-            _step_listeners.discard(self._on_step)
+        return listening_to_steps(self._on_step)
+
+    def unapplied(self) -> list[Tensor]:
+        """Return the parameters whose gradients a later step may use."""
+        return [self._parameters[index] for index in self.state_dict()]
 
     def state_dict(self) -> dict[int, Tensor]:
         if self._applied and all(_is_unchanged(*sample) for sample in self._applied.values()):
@@ -74,6 +72,17 @@ class PendingGradients:
             if parameter.grad is not None:
                 self._applied[id(optimizer)] = parameter, parameter.grad, parameter.grad._version
                 return
+
+
+@contextlib.contextmanager
+def listening_to_steps(listener: Callable[[Optimizer], None]) -> Iterator[None]:
+    """Call ``listener`` after each step of any optimizer in the block."""
+    _register_step_hook()
+    _step_listeners.add(listener)
+    try:
+        yield
+    finally:
+        _step_listeners.discard(listener)
 
 
 @functools.cache

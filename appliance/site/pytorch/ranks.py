@@ -56,6 +56,10 @@ class Ranks:
             common &= self.broadcast(numbers, set[int], source) or set()
         return common
 
+    def all(self, is_true: bool) -> bool:
+        """Return whether a condition holds on every rank."""
+        return bool(self.intersect({1} if is_true else set()))
+
     def barrier(self) -> None:
         if self._group is not None:
             dist.barrier(self._group)

@@ -4,6 +4,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import safetensors.torch
+import torch
 from msgspec.structs import replace
 
 from appliance.aggregation.serialization import read_metadata, with_metadata
@@ -12,6 +13,17 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import SiteInfo, WorkOrder
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
+
+
+def stepping(model, loop):
+    """Yield a loop's numbers, each after a step that changes nothing, for tests that are not about training."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    with contextlib.closing(loop):
+        for number in loop:
+            sum(parameter.sum() for parameter in model.parameters()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            yield number
 
 
 class OneSiteStudy:

@@ -5,7 +5,7 @@ import torch
 
 from appliance.site.pytorch import federated_loop
 from p2pfl_node import federate
-from tests.unit.site.one_site_study import OneSiteStudy
+from tests.unit.site.one_site_study import OneSiteStudy, stepping
 
 pytestmark = pytest.mark.slow
 
@@ -19,9 +19,8 @@ def record_events(folder, monkeypatch, rounds, *, keeps_state):
     keep = [torch.optim.SGD(model.parameters(), lr=0.1)] if keeps_state else []
 
     with OneSiteStudy(folder, rounds).running() as study:
-        for epoch in federate(
-            model, lambda: {"loss": 1.0}, train_samples=20, val_samples=20, keep=keep, **study.arguments
-        ):
+        loop = federate(model, lambda: {"loss": 1.0}, train_samples=20, val_samples=20, keep=keep, **study.arguments)
+        for epoch in stepping(model, loop):
             events.append(epoch)
     return events[events.index(0) :]
 

@@ -17,7 +17,7 @@ from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
 from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata, digest_value
 from appliance.site.work import Work
 from p2pfl_node import federate
-from tests.unit.site.one_site_study import OneSiteStudy
+from tests.unit.site.one_site_study import OneSiteStudy, stepping
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
 
@@ -29,8 +29,9 @@ def join(study, model, **arguments):
 def run_until(study, fatal, **arguments):
     """Return the numbers that the loop yields before ``fatal``."""
     numbers = []
-    with join(study, nn.Linear(2, 1), **arguments) as loop:
-        for number in loop:
+    model = nn.Linear(2, 1)
+    with join(study, model, **arguments) as loop:
+        for number in stepping(model, loop):
             if number == fatal:
                 break
             numbers.append(number)
@@ -196,7 +197,7 @@ def test_other_label2id_gets_a_notice(tmp_path, notices, labels, expected):
             model = nn.Sequential(nn.Linear(2, 2))
             model[0].config = type("Config", (), {"label2id": label2id})
             with join(study, model) as loop:
-                next((epoch for epoch in loop if epoch == fatal_epoch), None)
+                next((epoch for epoch in stepping(model, loop) if epoch == fatal_epoch), None)
 
     assert notices == expected
 

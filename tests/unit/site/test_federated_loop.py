@@ -20,7 +20,7 @@ from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
 from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
 from p2pfl_node import federate
 from tests.end_to_end.process.waiting import until
-from tests.unit.site.one_site_study import OneSiteStudy
+from tests.unit.site.one_site_study import OneSiteStudy, stepping
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
 
@@ -150,7 +150,8 @@ def test_site_that_missed_rounds_gets_the_studys_epoch_its_own_state_and_a_notic
 @pytest.mark.parametrize(("rounds", "expected"), [([1, 2, 3], set()), ([3, 4], {"nothing-kept"})])
 def test_script_that_keeps_nothing_warns_if_it_starts_in_a_later_round(tmp_path, notices, rounds, expected):
     with OneSiteStudy(tmp_path, rounds).running() as study:
-        list(federate(nn.Linear(2, 2), lambda: {"loss": 1.0}, train_samples=20, val_samples=20, **study.arguments))
+        model = nn.Linear(2, 2)
+        list(stepping(model, federate(model, lambda: {"loss": 1.0}, **SAMPLES, **study.arguments)))
 
     assert notices == expected
 
@@ -158,7 +159,8 @@ def test_script_that_keeps_nothing_warns_if_it_starts_in_a_later_round(tmp_path,
 @pytest.mark.parametrize(("asked", "expected", "warnings"), [(range(1, 11), [1, 2], {"epochs"}), (None, [0, 1], set())])
 def test_study_sets_the_number_of_epochs_and_warns_of_another(tmp_path, notices, asked, expected, warnings):
     with OneSiteStudy(tmp_path, [1, 2]).running() as study:
-        epochs = list(Script().loop(asked, **study.arguments))
+        script = Script()
+        epochs = list(stepping(script.model, script.loop(asked, **study.arguments)))
 
     assert epochs == expected
     assert notices == warnings
@@ -201,6 +203,7 @@ def test_training_a_frozen_tensor_is_an_error(tmp_path):
 
 def test_state_of_a_diverged_round_is_not_kept(tmp_path, script_directory):
     script = Script()
+    script.scaler = torch.amp.GradScaler("cpu", enabled=False)  # it would skip the step
 
     def train():
         with OneSiteStudy(tmp_path, [1, 2]).running() as study:

@@ -17,7 +17,7 @@ from appliance.common.errors import OperatorError
 from appliance.federation.runtime.work_results import local_counts
 from appliance.protocol.model_metadata import MAX_LOSS
 from p2pfl_node import declare_operators, federate, federate_trainer
-from tests.unit.site.one_site_study import OneSiteStudy
+from tests.unit.site.one_site_study import OneSiteStudy, stepping
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory"), pytest.mark.filterwarnings("ignore")]
 
@@ -58,7 +58,8 @@ class Classifier(nn.Module):
 
 def run_loop(study, evaluate):
     with study.running():
-        list(federate(nn.Linear(4, 2), evaluate, **SIZES, **study.arguments))
+        model = nn.Linear(4, 2)
+        list(stepping(model, federate(model, evaluate, **SIZES, **study.arguments)))
 
 
 def fit_lightning(network, arguments):
