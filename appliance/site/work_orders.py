@@ -200,6 +200,21 @@ class FinalModel(Struct, frozen=True):
     trained_rounds: int
 
 
+class ProgramAdvance(Struct, frozen=True):
+    """A sign that a program's own code has moved on, such as a step, a rising progress, or a new work.
+
+    Attributes:
+        count: differs from that of the previous advance.
+        round: the work's ``study_round``; None if it precedes the rounds, or if the node does not know the work.
+        has_trained: whether the program has taken a step in this work, or reported a progress above 0.
+    """
+
+    count: int
+    study: Digest
+    round: int | None
+    has_trained: bool
+
+
 class SiteInfo(Struct, frozen=True):
     """The response of ``GET /v1/site``.
 
@@ -209,6 +224,7 @@ class SiteInfo(Struct, frozen=True):
         work, work_study: the number of the unfinished work and the digest of its study; None if there is none.
         has_auxiliary_work: whether the trainer's auxiliary process has work. Only that process sees it in ``work``.
         advances: ``Assignment.advances`` of ``work``.
+        latest_advance: that of any program since the node started; None if there was none.
         claims: the number of times that the node has given a program a work order.
         final_models: for the finished studies of programs, which a script's personal epochs continue.
     """
@@ -220,6 +236,7 @@ class SiteInfo(Struct, frozen=True):
     work_study: Digest | None = None
     has_auxiliary_work: bool = False
     advances: int = 0
+    latest_advance: ProgramAdvance | None = None
     claims: int = 0
     final_models: dict[StudyName, FinalModel] = {}
 
@@ -299,9 +316,15 @@ class StepsReport(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class HangReport(Struct, frozen=True, forbid_unknown_fields=True):
-    """What the trainer has done about a program that hangs; empty once it continues by itself."""
+    """The trainer's report on a program that does not advance. Both fields are empty once it continues by itself.
+
+    Attributes:
+        text: what the trainer has done about a hang; empty if the program may only be slow.
+        stalled_s: the time since the program's latest advance.
+    """
 
     text: Annotated[str, Meta(max_length=5000)] = ""
+    stalled_s: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
 
 
 class StepProgress(Struct, frozen=True):
@@ -330,6 +353,7 @@ class Assignment:
             have a meaning.
         steps: None unless the program has reported its steps.
         hang: the text of the latest ``HangReport``.
+        stalled_since: when the program has last advanced, if the trainer has reported a long gap; otherwise None.
         has_recovered: whether the program has got further than in the failed attempts before this one.
         problem: a warning for the operator that does not stop the work, or empty.
         problem_kind: what ``problem`` is about; ``other`` if it is empty.
@@ -358,6 +382,7 @@ class Assignment:
         self.advances = 0
         self.steps: StepProgress | None = None
         self.hang = ""
+        self.stalled_since: float | None = None
         self.has_recovered = False
         self.problem = ""
         self.problem_kind: ProblemKind = "other"

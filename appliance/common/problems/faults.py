@@ -60,8 +60,8 @@ ERRORS = {
     ),
     "hang": _error_fault(
         area="hang",
-        remedy="Give the stacks to the study's author. If the program is meant to wait, as for a batch job, set "
-        "trainer.restart_hung = false. To restart a program that still hangs, pause and resume its study.",
+        remedy="Give the stacks to the study's author. A program that only waits, as for a batch job, can finish, and "
+        "gets that long in later rounds. To restart a program that still hangs, pause and resume its study.",
         service_command=_TRAINER_LOG_COMMAND,
     ),
     "task": _error_fault(

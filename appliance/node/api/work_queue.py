@@ -11,6 +11,7 @@ from appliance.common.data_problems import DataProblem, is_failure
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Monotonic, StudyName
 from appliance.common.log_throttle import Throttle
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.job_dependencies import StudyCode
@@ -18,6 +19,7 @@ from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.federation.storage.evaluations import EvaluationStore
+from appliance.node.api.program_advances import ProgramAdvances
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.node.api.step_history import StepHistory
 from appliance.protocol.data_reports import DataReport
@@ -27,6 +29,7 @@ from appliance.site.connection import Ending, FailureKind, ProblemKind, WorkHeld
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import (
     Assignment,
+    HangReport,
     IdlePolicy,
     ScriptReport,
     SiteInfo,
@@ -80,6 +83,7 @@ class WorkQueue:
         scripts: the trainer's reports on the bundles' scripts.
         lacks_sandbox: whether the trainer service has reported that systemd did not apply its mounts.
         claims: see ``SiteInfo``.
+        advances: has ``SiteInfo.latest_advance``.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
@@ -118,6 +122,7 @@ class WorkQueue:
         self.scripts = ScriptReports(clock)
         self.lacks_sandbox = False
         self.claims = 0
+        self.advances = ProgramAdvances()
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
@@ -266,6 +271,7 @@ class WorkQueue:
         else:
             self._loading = None
 
+        self.advances.on_progress(number, fraction_done, self._current_order)
         assignment = self.find(number)
         if assignment is not None:
             assignment.record_fraction(fraction_done)
@@ -294,6 +300,8 @@ class WorkQueue:
         The steps of another round do not say how much of the current work is done.
         """
         self._record_contact(number)
+        if steps is not None:
+            self.advances.add(number, self._current_order, has_trained=steps > 0)
         assignment = self.current
         if assignment is None:
             return
@@ -305,6 +313,15 @@ class WorkQueue:
         if not assignment.has_recovered and self._step_history.has_passed_failure(assignment):
             assignment.has_recovered = True
             self._record_success(assignment)
+
+    def on_hang(self, assignment: Assignment, report: HangReport) -> None:
+        if report.text or not report.stalled_s:  # a long gap after a restart does not withdraw the report on it
+            assignment.hang = escape_unprintable(report.text)
+        assignment.stalled_since = self._clock() - report.stalled_s if report.stalled_s else None
+
+    @property
+    def _current_order(self) -> WorkOrder | None:
+        return None if self.current is None else self.current.order
 
     def _is_same_training(self, number: int, order: WorkOrder) -> bool:
         """Return whether the work with this number is ``order``, or the interrupted work that it repeats."""
@@ -356,6 +373,7 @@ class WorkQueue:
             if self.current is not None:
                 self.current.is_with_trainer = caller.is_trainer
             self.claims += 1
+            self.advances.on_claimed(order)
             self._unclaimed_since = None
             self._claimed_at = self._clock()
         elif study is None:
@@ -368,8 +386,7 @@ class WorkQueue:
 
     def dry_run_orders(self) -> list[DryRunOrder]:
         """Return the dry runs that the built-in trainer should do."""
-        work = None if self.current is None else self.current.order
-        return self.readiness.poll(work, self._clock())
+        return self.readiness.poll(self._current_order, self._clock())
 
     def _register_holder(self, study: StudyName | None, caller: Caller) -> Program:
         """Make the caller the holder of the work that it polls for. Raises WorkHeldError."""
@@ -457,6 +474,7 @@ class WorkQueue:
         """Complete the current assignment with the trainer's result."""
         # Uploading and storing a large model takes longer than an idle trainer may be silent.
         self._record_contact(assignment.order.number)
+        self.advances.add(assignment.order.number, assignment.order)
         self._last_completed = assignment
         self._step_history.on_completed(assignment)
         self._record_success(assignment)
@@ -489,6 +507,7 @@ class WorkQueue:
         self._step_history.on_failed(assignment)
         self._record_outcome(assignment, has_failed=why == "task")
         self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=str(error)))
+        self.advances.add(number, assignment.order)
         assignment.fail(error, why)
 
         study = assignment.order.study.name

@@ -38,6 +38,7 @@ from appliance.node.status.formatting import (
     describe_trend,
     explain_idle,
     explain_proposals,
+    format_duration,
     format_steps,
 )
 from appliance.node.status.host_diagnostics import cluster_name_mismatches, host_problems
@@ -68,10 +69,10 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
         underway += " This site is loading its data."
 
     round_progress = describe_round_progress(status)
-    if steps := format_steps(status):
-        underway += f" This site is at {steps}."
+    if own_progress := _describe_own_progress(status):
+        underway += f" {own_progress}"
         if round_progress:
-            round_progress += f" This site is at {steps}."
+            round_progress += f" {own_progress}"
 
     for study in status.studies:
         if wait := study.extended_wait:
@@ -93,6 +94,16 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
         problems=problems,
         outlook=list(describe_resilience(status)),
     )
+
+
+def _describe_own_progress(status: Status) -> str:
+    """Return a sentence on this site's program, or an empty string. One that is stalled has no estimate."""
+    if status.stalled_s is not None:
+        place = "" if status.steps is None else f", since step {status.steps.done:,}"
+        return f"This site's program has not advanced for {format_duration(status.stalled_s)}{place}."
+    if steps := format_steps(status):
+        return f"This site is at {steps}."
+    return ""
 
 
 def with_proposals(status: Status, proposals: Sequence[StudyView]) -> Status:

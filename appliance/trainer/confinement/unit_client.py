@@ -23,7 +23,6 @@ from appliance.trainer.confinement import unit_messages
 from appliance.trainer.confinement.boundary import Boundary
 from appliance.trainer.confinement.launch_request import LaunchReply, LaunchRequest, list_entries
 from appliance.trainer.confinement.view import resolve_view
-from appliance.trainer.programs.process_usage import Usage
 
 TIMEOUT_S = 60.0
 _QUERY_TIMEOUT_S = 10.0
@@ -103,10 +102,6 @@ class UnitProcess(subprocess.Popen[bytes]):
         inherited = [*options.pop("pass_fds", ()), *unit.descriptors]
         with contextlib.closing(unit):
             super().__init__(unit.proxy_command(command, signals_group=True), pass_fds=inherited, **options)
-
-    def usage(self) -> Usage:
-        """Return what the descendants of the process have used."""
-        return msgspec.convert(self._ask("usage") or Usage(), Usage)
 
     def find_writable_files(self) -> set[str]:
         """Return the real paths that the descendants have open for writing."""

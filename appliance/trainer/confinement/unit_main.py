@@ -22,7 +22,7 @@ from appliance.trainer.programs.descendants import (
     find_descendants,
     kill_descendants,
 )
-from appliance.trainer.programs.process_usage import dump_stacks, measure_usage
+from appliance.trainer.programs.stacks import dump_stacks
 from appliance.trainer.programs.write_log import find_writable_files
 
 _STDERR = 2
@@ -137,9 +137,7 @@ class _Watcher:
             question, _ = unit_messages.receive(self._trainer)
             pids = find_descendants(root=child)
             answer: object = None
-            if question == "usage":
-                answer = measure_usage(pids)
-            elif question == "writable-files":
+            if question == "writable-files":
                 answer = sorted(find_writable_files(pids))
             else:
                 dump_stacks(pids, self._write_line)

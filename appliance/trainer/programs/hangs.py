@@ -1,155 +1,154 @@
-"""Tells a program that hangs from one that is slow, and tells the node about both."""
+"""Watches a program's advances, decides on its restart, and tells the node."""
 
 import contextlib
 import logging
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.notices import NoticesReport
 from appliance.site.client import Site
 from appliance.site.work_orders import HangReport, SiteInfo, StepsReport
+from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.system.files import state_errors
+from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.programs.bootstrap import start_up_marker, wait_marker
-from appliance.trainer.programs.process_usage import Usage
+from appliance.trainer.programs.output_log import LOG_FILE
+from appliance.trainer.programs.pace import LearnedLimits, Pace
 from appliance.trainer.programs.program import Program
 
-MIN_IDLE_S = 3.0
-MAX_IDLE_S = 300.0
-IDLE_SHARE_OF_DEADLINE = 1 / 3
-"""The rest of the deadline remains for the restart."""
-MIN_CPU_SHARE = 0.02
-"""Of one core. Heartbeats, and a process that polls for a deadlocked worker, use less."""
-MIN_READ_BYTES_PER_S = 20_000
-"""For reads in background threads that reach no storage. A thread that monitors /proc, and torchrun, read less."""
 MAX_START_UP_S = 1800.0
-"""For this long, a program that computes or reads advances the work, although it is still starting."""
-WAITING_ADVICE = "If it waits for a socket or a batch job, set trainer.restart_hung = false"
-_MIN_SAMPLE_INTERVAL_S = 0.5
-_SAMPLES_PER_LIMIT = 20
+"""For this long, a program advances the work, although it is still starting."""
+MAX_SAMPLE_GAP_S = 2.0
+"""During a longer gap between two looks, the program had no work, or the node or this process stood still."""
+_LIMITS_FILE = ".pace"
+_LIMITS_MAGIC = b"p2pfl-node pace of a program 1\n"
+_limits_decoder = msgspec.json.Decoder(LearnedLimits)
 
 log = logging.getLogger(__name__)
 
 
 class HangWatch:
-    """Watches one run of a program. It hangs if it has work, but neither advances, computes, reads nor writes.
+    """Watches one run of a program, which hangs if it does not advance within ``Pace.limit_s``. Raises StateError."""
 
-    Attributes:
-        restarted_work: the work for which the program was last restarted.
-        hangs_again: whether the program has hung although it was restarted for the same work.
-    """
-
-    def __init__(
-        self, program: Program, log_path: Path, before_start: SiteInfo, restarted_work: int | None, now: float
-    ) -> None:
-        self.restarted_work = restarted_work
-        self.hangs_again = False
+    def __init__(self, program: Program, trainer_dir: Path, before_start: SiteInfo, now: float) -> None:
+        study = program.study
         self._program = program
-        self._log_path = log_path
-        self._claims_before_start = before_start.claims
-        self._start_up_until = now + MAX_START_UP_S
-        idle_s = program.study.rounds.deadline_s * IDLE_SHARE_OF_DEADLINE
-        self._limit_s = min(max(idle_s, MIN_IDLE_S), MAX_IDLE_S)
-        self._interval_s = max(self._limit_s / _SAMPLES_PER_LIMIT, _MIN_SAMPLE_INTERVAL_S)
+        self._stacks_hint = f"the stacks of its threads are in {workspace_path(trainer_dir, study) / LOG_FILE}"
+        self._path = kept_state_path(trainer_dir, study) / _LIMITS_FILE
+        self._stored = read_or_default(LearnedLimits(), self._path, _LIMITS_MAGIC, _limits_decoder.decode)
+        self._pace = Pace(study.rounds.deadline_s, self._stored)
 
+        self._claims_before_start = before_start.claims
+        self._advance = before_start.latest_advance
+        self._is_starting = True
+        self._personal_advance: int | None = None
         self._sampled_at = now
-        self._idle_s = 0.0
-        self._without_advance_s = 0.0
-        self._usage = Usage()
-        self._position = before_start.work, before_start.advances
-        self._reported_work: int | None = None
+        self._has_dumped_stacks = False
+        self._reported: tuple[int, bool] | None = None
+        """The work for which the node knows of the current gap, and whether it knows it as a hang."""
+
+    @property
+    def stalled_s(self) -> float:
+        """The time since the latest advance if it is long enough to show; otherwise 0."""
+        return self._pace.gap_s if self._pace.gap_s >= self._pace.base_limit_s else 0.0
 
     def must_restart(self, site: Site, info: SiteInfo, now: float) -> bool:
-        """Look at a program that has work. Report any hang, and return whether to restart the program."""
-        if info.work is None or now < self._sampled_at + self._interval_s:
+        """Look at a program that has work. Report any long gap, and return whether to restart the program."""
+        if info.work is None:
             return False
-        # During a longer gap, the program had no work, or the node or this process stood still.
-        self._idle_s += min(now - self._sampled_at, 2 * self._interval_s)
-        self._sampled_at = now
+        self._count_time(now)
 
-        is_busy = self._has_used_resources()
-        is_starting = info.claims == self._claims_before_start or start_up_marker(self._program.scratch).exists()
-        if not is_starting:
-            self._start_up_until = now + MAX_START_UP_S
-        elif is_busy and now < self._start_up_until:
+        scratch = self._program.scratch
+        is_starting = info.claims == self._claims_before_start or start_up_marker(scratch).exists()
+        if is_starting and self._pace.gap_s < MAX_START_UP_S:
             _send(site, info.work, "steps", StepsReport())
 
-        position = info.work, info.advances
-        if is_busy or position != self._position or wait_marker(self._program.scratch).exists():
-            self._position = position
-            self._idle_s = 0.0
-            self._withdraw_report(site)
-            return False
+        advance = info.latest_advance
+        is_new = advance != self._advance and advance is not None and advance.study == self._program.study.digest
+        if is_new or is_starting != self._is_starting:
+            self._advance = advance
+            self._is_starting = is_starting
+            self._pace.on_advance(advance if is_new else None, is_starting=is_starting)
+            self._on_gap_ended()
+        if wait_marker(scratch).exists():
+            self._pace.gap_s = 0.0
 
-        if self._idle_s < self._limit_s:
-            return False
-        # Otherwise, the polling of a program that is left running would add up to work.
-        self._idle_s = 0.0
-        self._usage = self._program.usage()
-        if self._reported_work == info.work:
-            return False
-        return self._on_hang(site, info.work)
+        if self._decide_on_restart():
+            self._report_restart(site, info.work)
+            return True
+        self._report_gap(site, info.work)
+        return False
 
-    def hangs_without_work(self, advance: int, now: float) -> bool:
-        """Look at a script in its personal epochs, which have no deadline. ``advance`` changes with each step."""
-        if now < self._sampled_at + self._interval_s:
-            return False
-        elapsed_s = min(now - self._sampled_at, 2 * self._interval_s)
+    def must_restart_without_work(self, advance: int, now: float) -> bool:
+        """Look at a script in its personal epochs. ``advance`` changes whenever they advance."""
+        self._count_time(now)
+        if advance != self._personal_advance:
+            self._personal_advance = advance
+            self._pace.on_advance(None, is_starting=False)
+            self._on_gap_ended()
+        return self._decide_on_restart()
+
+    def _count_time(self, now: float) -> None:
+        self._pace.gap_s += min(now - self._sampled_at, MAX_SAMPLE_GAP_S)
         self._sampled_at = now
-        self._idle_s += elapsed_s
-        self._without_advance_s += elapsed_s
 
-        if self._has_used_resources() or not self._program.may_restart:
-            self._idle_s = 0.0
-        if self._position != (None, advance):
-            self._position = None, advance
-            self._idle_s = 0.0
-            self._without_advance_s = 0.0
+    def _on_gap_ended(self) -> None:
+        self._has_dumped_stacks = False
+        self._store(self._pace.learned)
 
-        advance_limit_s = max(MAX_START_UP_S, self._program.study.rounds.longest_wait_s)
-        return self._idle_s >= self._limit_s or self._without_advance_s >= advance_limit_s
-
-    def _has_used_resources(self) -> bool:
-        """Return whether the program has computed, read or written since it became idle."""
-        usage = self._program.usage()
-        cpu_s = abs(usage.cpu_s - self._usage.cpu_s)  # it falls if a process ends unreaped
-        read_bytes = abs(usage.all_read_bytes - self._usage.all_read_bytes)
-        only_polls = cpu_s < MIN_CPU_SHARE * self._limit_s and read_bytes < MIN_READ_BYTES_PER_S * self._limit_s
-        if only_polls and usage.io_bytes == self._usage.io_bytes:
+    def _decide_on_restart(self) -> bool:
+        if self._has_dumped_stacks or self._pace.gap_s < self._pace.limit_s:
             return False
-        self._usage = usage
+        self._has_dumped_stacks = True
+        self._program.dump_stacks()
+
+        learned = self._pace.learned
+        if learned.is_restarted or not self._program.may_restart:
+            return False
+        return self._store(replace(learned, is_restarted=True))  # an unrecorded restart could recur without end
+
+    def _store(self, limits: LearnedLimits) -> bool:
+        """Return whether the next run of the program will know these limits."""
+        if limits == self._stored:
+            return True
+        self._stored = limits
+        try:
+            with state_errors("write", self._path):
+                self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_checksummed(self._path, _LIMITS_MAGIC, msgspec.json.encode(limits))
+        except OperatorError as error:
+            log.warning("study %s: can't record the pace of its program: %s", self._program.study.name, error)
+            return False
         return True
 
-    def _withdraw_report(self, site: Site) -> None:
-        if self._reported_work is not None:
-            _send(site, self._reported_work, "hang", HangReport())
-        self._reported_work = None
+    def _report_restart(self, site: Site, work: int) -> None:
+        event = f"hung, and was restarted: it had not advanced for {self._pace.gap_s:.0f} s; {self._stacks_hint}"
+        text = f"the program of {self._program.study.name} {event}"
+        log.warning("%s", text)
+        _send(site, work, "steps", StepsReport(steps=0))
+        _send(site, work, "notices", NoticesReport({"hung": f"it {event}"}))  # unlike the report, it outlasts the work
+        _send(site, work, "hang", HangReport(text=text))
 
-    def _on_hang(self, site: Site, work: int) -> bool:
-        self._program.dump_stacks()
-        name = self._program.study.name
-        finding = f"neither computed nor read a file for {self._limit_s:.0f} s"
-        stacks = f"the stacks of its threads are in {self._log_path}"
+    def _report_gap(self, site: Site, work: int) -> None:
+        """Tell the node when a long gap begins, becomes a hang, continues in another work, or ends."""
+        is_hung = self._has_dumped_stacks
+        state = (work, is_hung) if self.stalled_s else None
+        if state == self._reported:
+            return
+        self._reported = state
 
-        restarts = self._program.may_restart and self.restarted_work != work
-        if restarts:
-            self.restarted_work = work
-            text = f"the program of {name} hung, and was restarted: it {finding}; {stacks}"
-            _send(site, work, "steps", StepsReport(steps=0))
-            # Unlike the report, the notice outlasts the work.
-            notice = f"it hung, and was restarted. {WAITING_ADVICE}; {stacks}"
-            _send(site, work, "notices", NoticesReport({"hung": notice}))
-        else:
-            self._reported_work = work
-            self.hangs_again = self._program.may_restart
-            reason = "it was already restarted for this work"
+        text = ""
+        if is_hung:
+            reason = "it has not got through a round since its last restart"
             if not self._program.may_restart:
                 reason = "trainer.restart_hung is false"
-            text = f"the program of {name} hangs or waits: it has {finding}. It is not restarted, as {reason}; {stacks}"
-
-        log.warning("%s", text)
-        _send(site, work, "hang", HangReport(text))
-        return restarts
+            name = self._program.study.name
+            text = f"the program of {name} hangs or waits. It is not restarted, as {reason}; {self._stacks_hint}"
+            log.warning("%s", text)
+        _send(site, work, "hang", HangReport(text=text, stalled_s=self.stalled_s))
 
 
 def _send(site: Site, work: int, route: str, report: msgspec.Struct) -> None:

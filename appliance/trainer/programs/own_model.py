@@ -89,7 +89,7 @@ class OwnModel:
         write_checksummed(self._unfinished, _UNFINISHED_MAGIC, msgspec.json.encode(unfinished))
 
     def read_advance(self) -> int:
-        """Return a number that changes whenever the personal epochs advance."""
+        """Return when the personal epochs have last advanced, in nanoseconds since 1970."""
         try:
             return self._pending.stat().st_mtime_ns
         except FileNotFoundError:

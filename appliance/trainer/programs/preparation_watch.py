@@ -2,7 +2,6 @@
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import MIN_PREPARATION_LIMIT_S, Rounds
-from appliance.trainer.programs.hangs import WAITING_ADVICE
 
 
 class PreparationWatch:
@@ -15,14 +14,12 @@ class PreparationWatch:
         self._advanced_at = now
         self._advances = 0
 
-    def check(self, advances: int, now: float, *, hangs_again: bool) -> None:
+    def check(self, advances: int, now: float) -> None:
         """Raise OperatorError if the preparation has failed."""
         if advances != self._advances:
             self._advances = advances
             self._advanced_at = now
 
-        if hangs_again:
-            raise OperatorError(f"the program hung twice before it had an initial model. {WAITING_ADVICE}")
         if now > self._started_at + self._limit_s:
             raise OperatorError(f"the program has no initial model after {self._limit_s:g} s")
         if now > self._advanced_at + self._stall_limit_s:

@@ -34,8 +34,8 @@ from appliance.trainer.programs.ledger_channel import Begin, LedgerChannel
 from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
-from appliance.trainer.programs.process_usage import Usage, dump_stacks, measure_usage
 from appliance.trainer.programs.site_settings import SiteSettings
+from appliance.trainer.programs.stacks import dump_stacks
 from appliance.trainer.programs.write_log import find_writable_files
 
 TERMINATION_TIMEOUT_S = 5.0
@@ -191,12 +191,6 @@ class Program:
             return self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
-
-    def usage(self) -> Usage:
-        """Return what all of the program's processes have used."""
-        if isinstance(self._process, UnitProcess):
-            return self._process.usage()
-        return measure_usage(self._descendants())
 
     def dump_stacks(self) -> None:
         """Write the stacks of the threads of all its Python processes to the log."""

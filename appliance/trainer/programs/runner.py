@@ -101,7 +101,6 @@ class ProgramRunner:
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
-        self._hung_work: int | None = None
         self._reloaded_study: Digest | None = None
         """The study whose latest run has ended because its data changed."""
         self._repeated_changes = defaultdict[Digest, RepeatedChanges](RepeatedChanges)
@@ -153,7 +152,7 @@ class ProgramRunner:
             data.follow(program, claims=before_start.claims, is_restarted=self._reloaded_study == study.digest)
             with self._running(program, own, fcntl.LOCK_SH, self._find_ledger(study)), contextlib.ExitStack() as stack:
                 stack.callback(data.look)  # the next run could not tell which files this one has written
-                hangs = HangWatch(program, workspace / LOG_FILE, before_start, self._hung_work, system_clock())
+                hangs = HangWatch(program, self.directory, before_start, system_clock())
                 status = self._wait(site, order, program, data, hangs)
                 self._reloaded_study = None
                 own.collect(program)
@@ -204,9 +203,7 @@ class ProgramRunner:
             return finish_script(site, program, self.approvals, own, hangs)
 
         # The node gives this process the same order again.
-        if outcome is _Outcome.HUNG:
-            self._hung_work = hangs.restarted_work
-        else:
+        if outcome is _Outcome.DATA_CHANGED:
             self._reloaded_study = program.study.digest
         program.kill()
         return ""
@@ -214,14 +211,13 @@ class ProgramRunner:
     def resume(self, own: OwnModel, *, is_last_attempt: bool) -> bool:
         """Run the script of a finished study, for its personal epochs. Return whether it has failed."""
         study = own.study
-        log_path = workspace_path(self.directory, study) / LOG_FILE
         defer_termination()
         with Site(self.socket) as site:
             report_script(site, study, "running", TRAINS_PERSONAL_EPOCHS)
             try:
                 program, _ = self.prepare(site, study)
                 with self._running(program, own, fcntl.LOCK_EX):
-                    hangs = HangWatch(program, log_path, SiteInfo(), restarted_work=None, now=system_clock())
+                    hangs = HangWatch(program, self.directory, SiteInfo(), system_clock())
                     problem = finish_script(site, program, self.approvals, own, hangs)
             except NodeGoneError:
                 return False
@@ -311,7 +307,7 @@ class ProgramRunner:
                 awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
                 if awaits_initial_model:
                     try:
-                        preparation.check(info.advances, system_clock(), hangs_again=hangs.hangs_again)
+                        preparation.check(info.advances, system_clock())
                     except OperatorError as error:
                         program.kill()
                         log_path = workspace_path(self.directory, study) / LOG_FILE

@@ -4,6 +4,7 @@ import contextlib
 import logging
 import signal
 import threading
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -74,15 +75,21 @@ def finish_script(site: Site, program: Program, approvals: TrainerApprovals, own
         if own.is_pending:
             if is_outside_hours(site):
                 return WAITS_FOR_HOURS
-            if hangs.hangs_without_work(own.read_advance(), system_clock()):
-                program.dump_stacks()
+            if hangs.must_restart_without_work(own.read_advance(), system_clock()):
                 program.kill()
                 return "hung in its personal epochs, and was killed"
             deadline = system_clock() + limit_s
-            activity = TRAINS_PERSONAL_EPOCHS
+            activity = _describe_personal_epochs(own, hangs)
         if system_clock() > deadline:
             return f"was killed {limit_s:g} s after the study's end; to give it more time, raise rounds.deadline_s"
         report_script(site, study, "running", activity)
+
+
+def _describe_personal_epochs(own: OwnModel, hangs: HangWatch) -> str:
+    if not hangs.stalled_s:
+        return TRAINS_PERSONAL_EPOCHS
+    advanced_at = datetime.fromtimestamp(own.read_advance() / 1e9, UTC)
+    return f"{TRAINS_PERSONAL_EPOCHS}, but has not advanced since {advanced_at:%Y-%m-%d %H:%M:%S} UTC"
 
 
 def defer_termination() -> None:

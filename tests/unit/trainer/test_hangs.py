@@ -1,149 +1,227 @@
-"""When the trainer takes a program for hung."""
+"""When the trainer takes a program for hung, with the node's real record of its advances, on virtual time."""
 
+import itertools
 import json
-import subprocess
-import sys
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.node.api.program_advances import ProgramAdvances
+from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.settings import Rounds
 from appliance.protocol.study import Study
 from appliance.site.work_orders import SiteInfo
+from appliance.trainer.loading.workspace import CHECKPOINT_DIR
 from appliance.trainer.programs.bootstrap import start_up_marker, wait_marker
 from appliance.trainer.programs.hangs import MAX_START_UP_S, HangWatch
 from appliance.trainer.programs.preparation_watch import PreparationWatch
-from appliance.trainer.programs.process_usage import Usage, measure_usage
+
+STUDY = Study("s", rounds=Rounds(deadline_s=600.0))
+HOUR = 3600
+FOREVER = 10**9
+STEPS = ["step", 1] * 3
+"""A round is a list of seconds without an advance, of steps, and optionally of the moment of its submission."""
 
 
-class Run:
-    """One run of a program, whose usage is a function of the time."""
+class Site:
+    """A node and its trainer. Each run has a new watch, so only the trainer's directory connects two runs.
 
-    def __init__(self, scratch, usage=lambda _: Usage(), *, deadline_s=600.0, may_restart=True, restarted_work=None):
-        study = Study("s", rounds=Rounds(deadline_s=deadline_s))
+    Attributes:
+        restarts: the round and the gap of each restart.
+    """
+
+    def __init__(self, directory, *, may_restart=True):
+        self.directory = directory
+        self.program = Mock(study=STUDY, scratch=directory, may_restart=may_restart)
+        self.advances = ProgramAdvances()
+        self.info = SiteInfo(work=1)
         self.now = 0
-        self.program = Mock(study=study, scratch=scratch, may_restart=may_restart, usage=lambda: usage(self.now))
+        self.restarts = []
         self.reports = []
-        self.watch = HangWatch(self.program, Path("log"), SiteInfo(work=1), restarted_work, self.now)
 
     def ask(self, _method, path, body):
-        self.reports.append((self.now, path.rpartition("/")[2], json.loads(body)))
+        self.reports.append((path.rpartition("/")[2], json.loads(body)))
 
-    def restarts_at(self, until_s, info=lambda _: SiteInfo(work=1, claims=1)):
-        while self.now < until_s:
+    @property
+    def hang_reports(self):
+        return [(bool(body["text"]), body["stalled_s"]) for route, body in self.reports if route == "hang"]
+
+    def start(self):
+        self.watch = HangWatch(self.program, self.directory, self.info, self.now)
+
+    def look(self):
+        self.info = replace(self.info, latest_advance=self.advances.latest)
+        return self.watch.must_restart(self, self.info, self.now)
+
+    def wait(self, seconds):
+        """Return after how many seconds the program is restarted; None if it is not, within ten hours."""
+        for elapsed_s in range(1, min(seconds, 10 * HOUR) + 1):
             self.now += 1
-            if self.watch.must_restart(self, info(self.now), self.now):
-                return self.now
+            if self.look():
+                return elapsed_s
         return None
 
+    def attempt(self, number, events):
+        order = Mock(number=number, study=STUDY, kind=TRAINING_ROUND, study_round=number)
+        self.advances.on_claimed(order)
+        self.info = replace(self.info, work=number, claims=self.info.claims + 1)
+        self.advances.on_progress(number, 0.0, order)
+        self.look()
+        for event in events if "submit" in events else [*events, "submit"]:
+            if isinstance(event, str):
+                self.advances.add(number, order, has_trained=event == "step")
+                self.look()
+            elif gap_s := self.wait(event):
+                self.restarts.append((number, gap_s))
+                return False
+        return True
 
-@pytest.mark.parametrize(("deadline_s", "expected_s"), [(1, 3), (12, 4), (600, 200), (86400, 300)])
-def test_program_that_only_polls_is_restarted(tmp_path, deadline_s, expected_s):
-    run = Run(tmp_path, lambda now: Usage(cpu_s=now * 0.01, all_read_bytes=now * 1000), deadline_s=deadline_s)
-    assert run.restarts_at(400) == expected_s
-    run.program.dump_stacks.assert_called_once()
+    def run(self, *rounds, retry=None, starts_each_round=False):
+        """After a restart, a round is repeated, with the events of ``retry`` if there are any."""
+        self.start()
+        for number, events in enumerate(rounds, start=1):
+            if starts_each_round:
+                self.start()
+            if not self.attempt(number, events):
+                self.start()
+                assert self.attempt(number, retry or events)
+        return self.restarts
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
 
 
 @pytest.mark.parametrize(
-    "usage",
+    "rounds",
     [
-        lambda now: Usage(cpu_s=now * 0.05),
-        lambda now: Usage(io_bytes=now // 100),
-        lambda now: Usage(all_read_bytes=now * 50_000),
+        [[HOUR, *STEPS], STEPS, STEPS],
+        [[HOUR, "step", HOUR, "step"]] * 3,
+        [[HOUR]] * 3,
+        [[300, *STEPS]] * 4,
+        [[*STEPS, 500]] * 4,
+        [[*STEPS, "submit", 500]] * 4,
+        [[*STEPS, seconds] for seconds in (150, 400, 1000, 30, 3000)],
     ],
+    ids=["compiles", "long steps", "no advances", "waits first", "waits last", "waits after submit", "waits longer"],
 )
-def test_program_that_computes_or_reads_slowly_is_left_alone_but_does_not_advance(tmp_path, usage):
-    run = Run(tmp_path, usage)
-    assert run.restarts_at(450) is None
-    assert not run.reports
+def test_honest_program_is_never_restarted(site, rounds):
+    assert site.run(*rounds) == []
+    assert not any(is_fault for is_fault, _ in site.hang_reports)
 
 
-def test_idle_program_is_left_alone_while_it_advances_or_waits_for_the_server_app(tmp_path):
-    run = Run(tmp_path, deadline_s=12)
-    assert run.restarts_at(20, lambda now: SiteInfo(work=1, claims=1, advances=now // 3)) is None
-    wait_marker(tmp_path).touch()
-    assert run.restarts_at(40) is None
-    assert not run.reports
+@pytest.mark.parametrize("starts_each_round", [False, True])
+@pytest.mark.parametrize(
+    "rounds",
+    [
+        [[*STEPS, 900]] * 3,
+        [[*STEPS, "submit", 900]] * 3,
+        [[2 * HOUR, *STEPS]] * 3,
+        [[2 * HOUR]] * 2,
+        [[*STEPS, seconds] for seconds in (700, 6000, 700)],
+        [STEPS, STEPS, [300, *STEPS], STEPS, STEPS, [300, *STEPS]],
+    ],
+    ids=["waits last", "waits after submit", "waits first", "no advances", "varies", "waits in some rounds"],
+)
+def test_program_that_waits_beyond_its_limit_is_restarted_at_most_once(site, rounds, starts_each_round):
+    assert len(site.run(*rounds, starts_each_round=starts_each_round)) <= 1
 
 
-@pytest.mark.parametrize("options", [{"may_restart": False}, {"restarted_work": 1}])
-def test_hang_is_only_reported_until_the_program_continues(tmp_path, options):
-    run = Run(tmp_path, lambda now: Usage(cpu_s=max(0, now - 20)), deadline_s=12, **options)
-    assert run.restarts_at(30) is None
-    assert [(at, route, bool(body["text"])) for at, route, body in run.reports] == [
-        (4, "hang", True),
-        (21, "hang", False),
-    ]
+@pytest.mark.parametrize(
+    ("rounds", "expected"),
+    [
+        ([[FOREVER]], (1, 6000)),
+        ([[*STEPS, FOREVER]], (1, 599)),
+        ([STEPS, [FOREVER]], (2, 200)),
+        ([[HOUR, *STEPS], STEPS, [FOREVER]], (3, 200)),
+        ([[100], [100], [FOREVER]], (3, 400)),
+    ],
+    ids=["at once", "first round", "second round", "after compiling", "no advances"],
+)
+def test_program_that_stops_advancing_is_restarted(site, rounds, expected):
+    assert site.run(*rounds, retry=STEPS) == [expected]
+    site.program.dump_stacks.assert_called_once()
+
+
+def test_each_round_may_have_a_restart_for_a_real_hang(site):
+    assert site.run(STEPS, [FOREVER], [FOREVER], retry=STEPS) == [(2, 200), (3, 200)]
+
+
+def test_hang_at_the_same_place_is_shown_until_the_program_continues(site):
+    assert len(site.run([*STEPS, 5000])) == 1
+    assert site.hang_reports[-3:] == [(False, 200), (True, 600), (False, 0)]
+
+
+def test_hang_is_only_reported_if_the_site_forbids_restarts(tmp_path):
+    site = Site(tmp_path, may_restart=False)
+    assert site.run(STEPS, [300]) == []
+    assert site.hang_reports == [(True, 200), (False, 0)]
+
+
+def test_restart_that_cannot_be_recorded_is_omitted(site):
+    site.start()
+    (site.directory / CHECKPOINT_DIR).touch()
+    assert site.attempt(1, [*STEPS, 5000])
+
+
+def test_new_work_and_heartbeats_and_other_studies_are_no_advances(site):
+    site.run(STEPS, STEPS)
+    other = Mock(study=Study("other"))
+    for number in itertools.count(100):
+        site.info = replace(site.info, work=number, claims=number)
+        site.advances.on_progress(2, 0.0, None)
+        site.advances.add(number, other)
+        if site.wait(10) or number == 200:
+            break
+    assert number == 119
+
+
+def test_wait_for_the_server_app_is_no_gap(site):
+    site.run(STEPS, STEPS)
+    wait_marker(site.directory).touch()
+    assert site.wait(1000) is None
+    assert not site.reports
 
 
 @pytest.mark.parametrize("is_client_app", [False, True])
-def test_start_up_advances_the_work_for_a_limited_time(tmp_path, is_client_app):
+def test_start_up_advances_the_work_for_a_limited_time(site, is_client_app):
+    site.start()
     if is_client_app:
-        start_up_marker(tmp_path).touch()
-    run = Run(tmp_path, lambda now: Usage(cpu_s=now))
-    for run.now in (10, MAX_START_UP_S - 10, MAX_START_UP_S + 10):
-        run.watch.must_restart(run, SiteInfo(work=1, claims=int(is_client_app)), run.now)
-    assert [at for at, _, _ in run.reports] == [10, MAX_START_UP_S - 10]
+        site.info = replace(site.info, claims=1)
+        start_up_marker(site.directory).touch()
+    assert site.wait(HOUR) is None
+    assert [route for route, _ in site.reports].count("steps") == MAX_START_UP_S - 1
 
 
-@pytest.mark.parametrize(("options", "hangs_again"), [({"may_restart": False}, False), ({"restarted_work": 1}, True)])
-def test_polling_never_adds_up_to_work(tmp_path, options, hangs_again):
-    run = Run(tmp_path, lambda now: Usage(cpu_s=now * 0.01, all_read_bytes=now * 5000), deadline_s=12, **options)
-    run.restarts_at(60)
-    assert len(run.reports) == 1
-    assert run.watch.hangs_again == hangs_again
+def personal_gap_until_restart(site, gaps):
+    for advance, gap_s in enumerate(gaps):
+        for elapsed_s in range(gap_s):
+            site.now += 1
+            if site.watch.must_restart_without_work(advance, site.now):
+                return elapsed_s
+    return None
 
 
-MONITORED = """
-import sys, threading
-def monitor():
-    for _ in sys.stdin:
-        print(len(open("/proc/meminfo").read()), flush=True)
-threading.Thread(target=monitor).start()
-"""
+def test_personal_epochs_keep_the_limit_of_the_rounds(site):
+    site.run([*STEPS, 500], [*STEPS, 500])
+    assert personal_gap_until_restart(site, [500, 1, 400, HOUR]) == 2004
 
 
-def test_background_thread_that_reads_proc_does_no_io():
-    command = [sys.executable, "-ISc", MONITORED]
-    usages = []
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
-        for _ in range(2):
-            process.stdin.write(b"\n")
-            process.stdout.readline()
-            usages.append(measure_usage([process.pid]))
-    before, after = usages
-    assert after.io_bytes == before.io_bytes
-    assert after.all_read_bytes > before.all_read_bytes
+def test_personal_epochs_are_restarted_once_and_then_show_their_gap(site):
+    site.run(STEPS, STEPS)
+    assert personal_gap_until_restart(site, [1, HOUR]) == 200
+    site.start()
+    assert personal_gap_until_restart(site, [1, 3 * HOUR]) is None
+    assert site.watch.stalled_s == 3 * HOUR - 1
 
 
-@pytest.mark.parametrize(
-    ("advances_until_s", "hangs_again", "fails_at_s"),
-    [(0, False, 541), (1000, False, 1541), (9000, False, 3011), (0, True, 1)],
-)
-def test_preparation_lasts_only_while_it_advances(advances_until_s, hangs_again, fails_at_s):
+@pytest.mark.parametrize(("advances_until_s", "fails_at_s"), [(0, 541), (1000, 1541), (9000, 3011)])
+def test_preparation_lasts_only_while_it_advances(advances_until_s, fails_at_s):
     watch = PreparationWatch(Rounds(deadline_s=10.0, max_training_s=3000.0), now=0)
     for now in range(fails_at_s - 1):
-        watch.check(min(now, advances_until_s), now, hangs_again=False)
+        watch.check(min(now, advances_until_s), now)
     with pytest.raises(OperatorError):
-        watch.check(min(fails_at_s, advances_until_s), fails_at_s, hangs_again=hangs_again)
-
-
-@pytest.mark.parametrize(
-    ("usage", "advance", "expected_s"),
-    [
-        (lambda _: Usage(), lambda now: now // 100, None),
-        (lambda _: Usage(), lambda _: 0, 210),
-        (lambda now: Usage(cpu_s=now), lambda now: now // 1500, None),
-        (lambda now: Usage(cpu_s=now), lambda _: 0, MAX_START_UP_S + 10),
-    ],
-)
-def test_personal_epochs_last_for_as_long_as_they_advance(tmp_path, usage, advance, expected_s):
-    run = Run(tmp_path, usage)
-    hung_at = None
-    while hung_at is None and run.now < 3 * MAX_START_UP_S:
-        run.now += 1
-        if run.watch.hangs_without_work(advance(run.now), run.now):
-            hung_at = run.now
-    assert hung_at == expected_s
+        watch.check(min(fails_at_s, advances_until_s), fails_at_s)

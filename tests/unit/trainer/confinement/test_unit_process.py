@@ -65,7 +65,6 @@ def test_process_gets_its_environment_and_descriptors_and_returns_its_status(sta
 def test_trainer_can_inspect_and_terminate_the_process(start, tmp_path):
     with start(STARTS_CHILD, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
-        assert process.usage().all_read_bytes > 0
         assert str(tmp_path / "output") in process.find_writable_files()
 
         process.terminate()
