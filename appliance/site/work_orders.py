@@ -354,6 +354,7 @@ class Assignment:
         steps: None unless the program has reported its steps.
         hang: the text of the latest ``HangReport``.
         stalled_since: when the program has last advanced, if the trainer has reported a long gap; otherwise None.
+        device: the device that the program has named for this work; empty if it has named none.
         has_recovered: whether the program has got further than in the failed attempts before this one.
         problem: a warning for the operator that does not stop the work, or empty.
         problem_kind: what ``problem`` is about; ``other`` if it is empty.
@@ -382,6 +383,7 @@ class Assignment:
         self.advances = 0
         self.steps: StepProgress | None = None
         self.hang = ""
+        self.device = ""
         self.stalled_since: float | None = None
         self.has_recovered = False
         self.problem = ""

@@ -453,6 +453,7 @@ class WorkQueue:
 
     def on_device(self, assignment: Assignment, name: str) -> None:
         """Record the device of the program that has this assignment."""
+        assignment.device = name
         for program in self._holders.values():
             if program.assignment is assignment:
                 program.device = name
