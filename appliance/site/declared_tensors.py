@@ -23,6 +23,7 @@ from appliance.common.ids import compute_digest
 from appliance.common.zero_copy import Buffer
 from appliance.protocol.model_metadata import TensorRole
 from appliance.site.float32_conversion import dtype_name, is_integer_dtype, split_tensor
+from appliance.site.wrapped_tensors import inner_tensors
 
 
 class DeclaredTensors:
@@ -273,8 +274,9 @@ def _tensor_digest(name: str, value: Any) -> bytes:
 
     shape = list(np.shape(value))
     hasher = hashlib.sha256(f"{name!r} {shape}".encode())
-    for part in split_tensor(value):
-        hasher.update(_hashed_bytes(part))
+    for inner in inner_tensors(value):
+        for part in split_tensor(inner):
+            hasher.update(_hashed_bytes(part))
     return hasher.digest()
 
 

@@ -17,6 +17,7 @@ _ONLY_REAL_NUMBERS = "sites exchange only real numbers, as float32"
 _MAX_INTEGER = 2**62
 """The upper bound for 64-bit integers. A float64 can't represent their true maximum."""
 _PART_VALUES = 2**18
+_COPIED_VALUES = 2**10
 
 
 def is_integer_dtype(dtype: str) -> bool:
@@ -144,5 +145,15 @@ def _to_numpy(name: str, value: Any) -> NDArray[Any]:
     value = value.detach().resolve_conj().resolve_neg().cpu()
     if value.is_floating_point() and value.dtype != torch.float64:
         value = value.to(torch.float32)  # exact; NumPy has no bfloat16
-    array: NDArray[Any] = value.numpy()
+    return view_as_array(value)
+
+
+def view_as_array(tensor: Any) -> NDArray[Any]:
+    """Return a CPU tensor's values, without a copy unless it is small.
+
+    ``numpy()`` fixes a storage's size for good, and a quantization observer resizes its buffers at its first input.
+    """
+    if tensor.numel() <= _COPIED_VALUES:
+        tensor = tensor.clone()
+    array: NDArray[Any] = tensor.numpy()
     return array

@@ -31,6 +31,8 @@ class ScriptMetadata(Struct, frozen=True, kw_only=True, omit_defaults=True):
         local: the entries of ``local``.
         same: the digest of each value of ``same``.
         labels: the digest of a Hugging Face model's ``label2id``; empty if there is none.
+        ranges: the names of each minimum that begins at +inf, and of its maximum at -inf. Until training sets them,
+            a model has zeros in their place.
     """
 
     format: str = ""
@@ -41,6 +43,7 @@ class ScriptMetadata(Struct, frozen=True, kw_only=True, omit_defaults=True):
     same: dict[str, str] = {}
     labels: str = ""
     personal_epochs: Annotated[int, Meta(ge=0)] = 0
+    ranges: tuple[tuple[str, str], ...] = ()
 
     @property
     def shared_epochs(self) -> int:

@@ -22,6 +22,7 @@ from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config
 from appliance.jobs.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.jobs.model.cohort_disclosure import export_notes
+from appliance.jobs.model.infinite_ranges import restore_infinities
 from appliance.jobs.model.network_dtypes import SAFETENSORS_DTYPES, to_network_dtype
 from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.expectations import describe_expectations
@@ -133,8 +134,8 @@ class Export:
         """Return a file for ``load_state_dict``: the committed bytes, if they need no change. It is not in memory."""
         stored = read_tensors(self.script_model or self.model)
         tensors = {tensor.name: stored[tensor.name] for tensor in read_network_layout(self.model)}
-        clamped = self._clamped_variances(tensors)
-        tensors |= clamped
+        corrected = self._clamped_variances(tensors) | restore_infinities(tensors, read_metadata(self.model))
+        tensors |= corrected
         if self.has_network_dtypes:
             tensors = self._in_network_dtypes(tensors)
 
@@ -154,7 +155,7 @@ class Export:
         metadata = {**schema.to_metadata(), **read_metadata(self.model)}
         if self.has_network_dtypes or self.has_tied_once:
             metadata["format"] = "pt"  # transformers 4 rejects a file whose metadata lacks it
-        elif from_task is None and not self.own and not added and not clamped and len(tensors) == len(stored):
+        elif from_task is None and not self.own and not added and not corrected and len(tensors) == len(stored):
             return self.model
 
         if self.script_model is not None:  # it is no conversion of a committed model

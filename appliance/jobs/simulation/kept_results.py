@@ -13,6 +13,7 @@ from appliance.aggregation.model_description import read_description
 from appliance.aggregation.serialization import read_metadata, read_network_layout
 from appliance.common.ids import compute_digest
 from appliance.federation.studies.state import Ancestry, Origin, StudyState
+from appliance.jobs.model.infinite_ranges import restore_infinities
 from appliance.local.simulation.simulation import Simulation
 from appliance.node.status.model_views import evaluation_view, lineage_view
 from appliance.node.status.site_participation import site_participation
@@ -95,9 +96,11 @@ def _state_dict(model: bytes) -> bytes:
     tensors = {tensor.name: stored[tensor.name] for tensor in read_network_layout(model)}
     description = read_description(model)
     tied = description.tied if description else {}
-    if not tied and len(tensors) == len(stored):
+    restored = restore_infinities(tensors, read_metadata(model))
+    if not tied and not restored and len(tensors) == len(stored):
         return model
 
+    tensors |= restored
     aliases = {alias: tensors[name] for alias, name in tied.items()}
     metadata = converted_metadata(read_metadata(model), compute_digest(model), aliases)
     return load_bytes(compose_file(tensors | aliases, metadata))

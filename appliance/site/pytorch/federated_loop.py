@@ -25,6 +25,7 @@ from appliance.site.pytorch.personal_epochs import PersonalSite, Start, leave_ow
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule
 from appliance.site.pytorch.script_module import LocalTensors, ScriptModule, SharedTensors
+from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.step_watch import StepWatch
 from appliance.site.script_metadata import ScriptMetadata, digest_value
 from appliance.site.work import Work
@@ -69,15 +70,18 @@ class FederatedLoop:
             local=self._module.local_entries,
             same=_digest_same(arguments.same),
             labels=self._module.digest_labels(),
+            ranges=self._module.ranges,
         )
 
         outside = self._find_unshared_parameters(arguments.keep)
         self._gradients = PendingGradients([*self._module.parameters(), *outside])
+        self._state_checks = StateChecks(self._module)
         own_state = {
             "schedule": schedule.kept,
             "local": LocalTensors(self._module),
             "outside": dict(enumerate(outside)),
             "gradients": self._gradients,
+            **self._state_checks.kept,
         }
         self._kept = KeptObjects(arguments.keep, {**own_state, **(trainer_state or {})})
         self._scalers = GradientScalers(arguments.keep)
@@ -127,7 +131,8 @@ class FederatedLoop:
             if not round_.trains:
                 self._evaluate_only(round_)
                 continue
-            evaluation = self._evaluator.run()
+            with self._state_checks.evaluating(self._work):
+                evaluation = self._evaluator.run()
             if not has_trained:
                 self._announce_training(round_)
             has_trained = True
@@ -300,7 +305,8 @@ class FederatedLoop:
 
     def _evaluate_only(self, round_: Round) -> None:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
-        with self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext():
+        undoing = self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext()
+        with undoing, self._state_checks.evaluating(self._work):
             evaluation = self._evaluator.run()
         if not round_.is_preliminary and not self._script.personal_epochs:
             self._leave_local_layers()  # the trainer may end this script before it learns of the study's end
@@ -355,14 +361,14 @@ class FederatedLoop:
         if done:
             store.restore(done)
 
-        frozen_sums = self._module.frozen_sums()
         for count, epoch in enumerate(epochs[done:], start=done + 1):
             if self._personal is not None:
                 self._personal.require_consent()
                 self._personal.advance()
+            self._state_checks.before_training()
             with self._gradients.watching():
                 yield epoch
-            self._module.require_frozen_unchanged(frozen_sums)
+            self._state_checks.after_training()
 
             if epoch != epochs[-1]:
                 self._evaluator.run()  # as between rounds, because it may step a scheduler
@@ -404,7 +410,7 @@ class FederatedLoop:
     ) -> Iterator[int]:
         """Yield every ``stride``-th of a round's epochs or steps, and submit the result."""
         self._send_notices()
-        frozen_sums = self._module.frozen_sums()
+        self._state_checks.before_training()
         global_buffers = self._module.copy_statistics() if self._own_buffers else {}
         with self._gradients.watching(), self._steps.watching():
             for done in range(0, len(numbers), stride):
@@ -412,7 +418,7 @@ class FederatedLoop:
                     return
                 self.part = numbers[done : done + stride]
                 yield numbers[done]
-        self._module.require_frozen_unchanged(frozen_sums)
+        self._state_checks.after_training()
         failure = self._steps.find_failure()
         if self._ranks.all(failure is not None) and failure is not None:
             self._fail_without_step(store, round_, failure)

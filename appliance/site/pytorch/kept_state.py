@@ -9,11 +9,13 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.nn import Parameter
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
+from appliance.site.wrapped_tensors import is_wrapper
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, remove
 from appliance.system.own_files import find_own_files
@@ -106,6 +108,31 @@ def _load_state(kept: Any, state: Any) -> None:
         _load_dictionary(kept, state, loaded=set())
     elif kept is not None:
         kept.load_state_dict(state)
+        _return_to_devices(kept, state)
+
+
+def _return_to_devices(optimizer: Any, state: Any) -> None:
+    """Undo an optimizer's move of its state to the CPU, where its parameters are until the loop moves the model."""
+    is_optimizer = hasattr(optimizer, "param_groups") and isinstance(getattr(optimizer, "state", None), Mapping)
+    if not is_optimizer or not isinstance(state, dict) or not {"state", "param_groups"} <= state.keys():
+        return
+
+    for group, saved_group in zip(optimizer.param_groups, state["param_groups"], strict=False):
+        for parameter, index in zip(group["params"], saved_group["params"], strict=False):
+            if parameter.is_cpu and parameter in optimizer.state and index in state["state"]:
+                optimizer.state[parameter] = _move_like(optimizer.state[parameter], state["state"][index])
+
+
+def _move_like(loaded: Any, saved: Any) -> Any:
+    if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
+        return loaded.to(saved.device) if loaded.is_cpu else loaded
+
+    if isinstance(loaded, dict) and isinstance(saved, dict):
+        for key in loaded.keys() & saved.keys():
+            loaded[key] = _move_like(loaded[key], saved[key])
+    elif isinstance(loaded, list) and isinstance(saved, list) and len(loaded) == len(saved):
+        loaded[:] = map(_move_like, loaded, saved)
+    return loaded
 
 
 def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any], loaded: set[int]) -> None:
@@ -118,16 +145,49 @@ def _load_dictionary(target: dict[Any, Any], state: dict[Any, Any], loaded: set[
         if key not in target and isinstance(value, dict) and getattr(target, "default_factory", None):
             present = target[key]  # only the factory knows the type of an inner dictionary
 
-        if id(present) in loaded:
-            target[key] = value
-        elif isinstance(present, dict) and isinstance(value, dict):
-            loaded.add(id(present))
-            _load_dictionary(present, value, loaded)
-        elif isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
-            loaded.add(id(present))
-            present.data = value.to(present.device)  # other objects may refer to this tensor
-        else:
-            target[key] = value
+        target[key] = _load_value(present, value, loaded)
+
+
+def _load_value(present: Any, value: Any, loaded: set[int]) -> Any:
+    """Return ``present`` with the content of ``value`` if that is possible, because other objects may refer to it."""
+    if id(present) in loaded:
+        return value
+
+    if isinstance(present, dict) and isinstance(value, dict):
+        loaded.add(id(present))
+        _load_dictionary(present, value, loaded)
+        return present
+    if isinstance(present, torch.Tensor) and isinstance(value, torch.Tensor):
+        loaded.add(id(present))
+        return _load_tensor(present, value)
+    if _are_tensor_sequences(present, value):
+        return type(value)(_load_item(old, new, loaded) for old, new in zip(present, value, strict=True))
+    return value
+
+
+def _load_item(present: torch.Tensor, value: torch.Tensor, loaded: set[int]) -> Any:
+    """Overwrite only a tensor that an optimizer may train. Another item of a list may be a batch of the site's data."""
+    if present.requires_grad and present.is_leaf:
+        return _load_value(present, value, loaded)
+    return value if present.is_cpu else value.to(present.device)
+
+
+def _are_tensor_sequences(present: Any, value: Any) -> bool:
+    if not isinstance(present, list | tuple) or not isinstance(value, list | tuple) or len(present) != len(value):
+        return False
+    return all(isinstance(item, torch.Tensor) for item in [*present, *value])
+
+
+def _load_tensor(present: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
+    # The loop has moved this tensor to a GPU. If it is a parameter, it must stay the one that its optimizer has.
+    if present.is_cpu and not value.is_cpu and not present.requires_grad and not isinstance(present, Parameter):
+        return value
+
+    value = value.to(present.device)
+    present.data = value
+    if is_wrapper(present) and type(present) is type(value):  # ``data`` leaves out a subclass's inner tensors
+        vars(present).update(vars(value))
+    return present
 
 
 class KeptStateStore:

@@ -151,9 +151,9 @@ def leave_own_model(module: ScriptModule, work: Work) -> bool:
     if not path:
         return False
 
-    state = module.state_dict()
+    state = module.tensors()
     shared = [name for name in work.weights if name in state]
-    tensors = {name: state[name].to("cpu", torch.float32, copy=True).contiguous() for name in shared}
+    tensors = {name: state[name].detach().to("cpu", torch.float32, copy=True).contiguous() for name in shared}
     for name, tensor in module.local_tensors().items():
         tensors[name] = tensor.to("cpu", copy=True).contiguous()
 

@@ -15,6 +15,7 @@ from appliance.dp_sgd.epoch import EpochPlan
 from appliance.site.private_rounds import Grant
 from appliance.site.pytorch.notices import Notices, format_names
 from appliance.site.pytorch.script_module import ScriptModule
+from appliance.site.pytorch.tensor_checksums import plain_tensors
 
 
 class PrivateRound:
@@ -153,6 +154,9 @@ class PrivateRound:
 
 def _digest(tensor: Tensor) -> tuple[object, ...]:
     """Return a value that differs if any bit does. A copy would double the memory of a large frozen model."""
-    elements = tensor.detach().to_dense().cpu().contiguous().reshape(-1)
-    content = hashlib.sha256(elements.view(torch.uint8).numpy().data).digest()
-    return tensor.shape, tensor.dtype, tensor.requires_grad, content
+    hasher = hashlib.sha256()
+    dense = tensor if tensor.layout is torch.strided else tensor.to_dense()
+    for values in plain_tensors(dense):
+        elements = values.cpu().contiguous().reshape(-1)
+        hasher.update(elements.view(torch.uint8).numpy().data)
+    return tensor.shape, tensor.dtype, tensor.requires_grad, hasher.digest()

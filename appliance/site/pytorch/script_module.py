@@ -12,9 +12,19 @@ from torch.nn.parallel import DistributedDataParallel
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns, as_list, select_tensors
-from appliance.site.float32_conversion import split_tensor
+from appliance.site.pytorch.empty_ranges import Range, decode_empty_ranges, encode_empty_ranges, find_empty_ranges
+from appliance.site.pytorch.module_loading import load_entries
+from appliance.site.pytorch.quantized_layers import find_quantized_keys, is_packed
+from appliance.site.pytorch.tensor_checksums import plain_tensors
 from appliance.site.script_metadata import digest_value
+from appliance.site.wrapped_tensors import inner_tensors
 
+LAZY_LAYER = "lazy-layer"
+"""The kind of the error for a layer whose tensors get their shapes only from its first input."""
+UNSHARED_STATE = "unshared-state"
+"""The kind of the error for something that training changes, and that is neither shared nor named in ``local``."""
+
+_EXTRA_STATE = "_extra_state"
 _COMPILED_PART = "_orig_mod."
 """What ``torch.compile`` inserts into a state dict's keys."""
 _ADAPTER_CONFIG_KEY = "adapter_config"
@@ -25,10 +35,12 @@ class ScriptModule:
     """Names tensors as the plain module does, so sites may differ in their wrappers, and an export loads without them.
 
     Attributes:
-        frozen: the parameters without gradients, and the buffers that float32 can't carry, such as a mask with -inf.
+        frozen: the parameters without gradients, the scales of quantized layers, and the buffers that float32 can't
+            carry, such as a mask with -inf.
         statistics: the names of the other buffers.
+        ranges: the statistics that are the minimum and the maximum of a range that begins empty.
         local_entries: the entries of ``local``, as texts.
-        declared_keys: the state dict's keys that ``local`` selects.
+        declared_keys: the keys that ``local`` selects.
     """
 
     def __init__(self, module: nn.Module, local: LayerPatterns = ()) -> None:
@@ -36,6 +48,7 @@ class ScriptModule:
         if not isinstance(module, nn.Module):
             raise OperatorError(f"federate needs a torch.nn.Module, and got a {type(module).__name__}")
         self._module = unwrap(module)
+        _require_initialized(self._module)
         self._patterns = as_list(local)
         self.declared_keys = _select_keys(self._module, self._patterns)
         self.local_entries = tuple(each if isinstance(each, str) else each.__name__ for each in self._patterns)
@@ -43,21 +56,43 @@ class ScriptModule:
         if self._patterns and not self.tensors():
             raise OperatorError("local selects the whole model, so the sites have nothing to share")
 
+        self._local_names = {key.replace(_COMPILED_PART, "") for key in self._local_keys}
+
         self.frozen: dict[str, Tensor] = {}
         self.statistics: list[str] = []
-        for name, tensor in self.tensors().items():
+        self.ranges: tuple[Range, ...] = ()
+        self._assign_roles()
+
+    def _assign_roles(self) -> None:
+        tensors = self.tensors()
+        quantized = self._find_quantized_names()
+        unsendable = {}
+        for name, tensor in tensors.items():
             if type(tensor).__name__ == "DTensor":
                 raise OperatorError(
                     f"the tensor {name} is sharded", remedy="use Site.work for such a model, as fsdp.py does"
                 )
+            if not isinstance(tensor, nn.Parameter) and name not in quantized and not _can_be_averaged(tensor):
+                unsendable[name] = tensor
 
+        self.ranges = find_empty_ranges(unsendable)
+        frozen_buffers = quantized | unsendable.keys()
+        frozen_buffers.difference_update(*self.ranges)
+        for name, tensor in tensors.items():
             if isinstance(tensor, nn.Parameter):
                 if not tensor.requires_grad:
                     self.frozen[name] = tensor
-            elif _can_be_averaged(tensor):
-                self.statistics.append(name)
-            else:
+            elif name in frozen_buffers:
                 self.frozen[name] = tensor
+            else:
+                self.statistics.append(name)
+
+    def _find_quantized_names(self) -> set[str]:
+        keys = find_quantized_keys(self._module)
+        for key, value in self._module.state_dict(keep_vars=True).items():
+            if is_packed(value):
+                keys.update(_name_tensors(key, value))
+        return {key.replace(_COMPILED_PART, "") for key in keys}
 
     @property
     def root(self) -> nn.Module:
@@ -68,17 +103,46 @@ class ScriptModule:
         """Return the parameters and buffers of the state dict, except those that stay at the site."""
         tensors = {}
         for key, value in self._module.state_dict(keep_vars=True).items():
-            if isinstance(value, Tensor) and key not in self._local_keys:
-                tensors[key.replace(_COMPILED_PART, "")] = value
+            if key not in self._local_keys:
+                tensors.update(_name_tensors(key.replace(_COMPILED_PART, ""), value))
         return tensors
 
     def state_dict(self) -> dict[str, Tensor]:
-        return {name: tensor.detach() for name, tensor in self.tensors().items()}
+        """Return ``tensors`` as the site submits them."""
+        # A layer that quantizes itself during the loop adds its scales only then.
+        later_scales = {
+            key.replace(_COMPILED_PART, "") for key in find_quantized_keys(self._module)
+        } - self.frozen.keys()
+        tensors = {}
+        for name, tensor in self.tensors().items():
+            if name not in later_scales:
+                tensors[name] = tensor.detach()
+        return encode_empty_ranges(tensors, self.ranges)
+
+    def layers(self) -> dict[str, nn.Module]:
+        """Return the module and its submodules, by the prefixes of their tensors' names."""
+        layers = {}
+        for path, layer in self._module.named_modules():
+            prefix = f"{path}." if path else ""
+            layers[prefix.replace(_COMPILED_PART, "")] = layer  # a compiled module follows its wrapper, and replaces it
+        return layers
+
+    def layers_with_extra_state(self) -> dict[str, nn.Module]:
+        """Return the layers that have extra state other than a tensor, by the name of that state."""
+        layers = {}
+        for prefix, layer in self.layers().items():
+            getter = getattr(type(layer), "get_extra_state", nn.Module.get_extra_state)
+            if getter is not nn.Module.get_extra_state and not isinstance(layer.get_extra_state(), Tensor):
+                layers[prefix + _EXTRA_STATE] = layer
+        return layers
+
+    def is_local(self, name: str) -> bool:
+        """Return whether an entry of the state dict, or a buffer that is not persistent, belongs to this site."""
+        return name in self._local_names
 
     def local_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that ``local`` selects, by the names that an export has."""
-        state = self._module.state_dict()
-        return {key.replace(_COMPILED_PART, ""): state[key] for key in self.declared_keys}
+        return {key.replace(_COMPILED_PART, ""): tensor for key, tensor in LocalTensors(self).state_dict().items()}
 
     def parameters(self) -> list[Tensor]:
         return list(self._module.parameters())
@@ -94,12 +158,14 @@ class ScriptModule:
 
     def load(self, weights: Mapping[str, Tensor]) -> None:
         """Load a global model, which may lack the frozen tensors."""
-        own = self._module.state_dict()
-        for key in own:
+        weights = decode_empty_ranges(weights, self.ranges)
+        quantized = find_quantized_keys(self._module)
+        entries = {}
+        for key in self._module.state_dict(keep_vars=True):
             name = key.replace(_COMPILED_PART, "")
-            if name in weights and key not in self._local_keys:
-                own[key] = weights[name]
-        self._module.load_state_dict(own)
+            if name in weights and key not in self._local_keys and key not in quantized:
+                entries[key] = weights[name]
+        load_entries(self._module, entries, unloadable=quantized)
 
     def adapter_metadata(self) -> dict[str, str]:
         """Return the metadata that records the configuration of the module's PEFT adapter, if it has exactly one."""
@@ -140,25 +206,6 @@ class ScriptModule:
         tensors = self.tensors()
         return {name: tensors[name].detach().to("cpu", torch.float32, copy=True) for name in self.statistics}
 
-    def frozen_sums(self) -> dict[str, str]:
-        """Return a cheap checksum of each frozen parameter. It is a text, because NaN differs from itself."""
-        sums = {}
-        for name, tensor in self.frozen.items():
-            if isinstance(tensor, nn.Parameter):
-                total = sum(part.detach().float().sum().item() for part in split_tensor(tensor))
-                sums[name] = repr(total)
-        return sums
-
-    def require_frozen_unchanged(self, earlier_sums: Mapping[str, str]) -> None:
-        """Raise OperatorError if the script has trained a parameter that no other site would receive."""
-        for name, total in self.frozen_sums().items():
-            if total != earlier_sums[name]:
-                raise OperatorError(
-                    f"training has changed {name}, which sites don't exchange because it was frozen when the loop "
-                    "began",
-                    remedy="set its requires_grad to True before the loop",
-                )
-
 
 class LocalTensors:
     """The tensors that a script has named in ``local``, as an object to keep."""
@@ -168,13 +215,15 @@ class LocalTensors:
         self._keys = script_module.declared_keys
 
     def state_dict(self) -> dict[str, Tensor]:
-        return {key: tensor for key, tensor in self._module.state_dict().items() if key in self._keys}
+        if not self._keys:
+            return {}
+        keys = self._keys - find_quantized_keys(self._module)
+        state = self._module.state_dict()
+        return {key: value for key, value in state.items() if key in keys and isinstance(value, Tensor)}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         if state:
-            own = self._module.state_dict()
-            own.update(state)
-            self._module.load_state_dict(own)
+            load_entries(self._module, state, unloadable=find_quantized_keys(self._module))
 
 
 class SharedTensors:
@@ -190,9 +239,36 @@ class SharedTensors:
         self._module.load(state)
 
 
+def _require_initialized(root: nn.Module) -> None:
+    for name, tensor in [*root.named_parameters(), *root.named_buffers()]:
+        if nn.parameter.is_lazy(tensor):
+            raise OperatorError(
+                f"the tensor {name} belongs to a lazy layer, and has no shape before the model's first input",
+                kind=LAZY_LAYER,
+                remedy="run one forward pass before the loop, on zeros, because all members get the initial model",
+            )
+
+
+def _name_tensors(key: str, value: object) -> dict[str, Tensor]:
+    """Return the tensors of a state dict's entry."""
+    if isinstance(value, Tensor):
+        return {key: value}
+    if not is_packed(value):
+        return {}
+    return {f"{key}.{index}": item for index, item in enumerate(value) if isinstance(item, Tensor)}
+
+
 def _select_keys(root: nn.Module, patterns: LayerPatterns) -> set[str]:
-    """Return the state dict's keys that the patterns select, by the names that an export has."""
-    state = {key: value for key, value in root.state_dict(keep_vars=True).items() if isinstance(value, Tensor)}
+    """Return the keys that the patterns select, by the names that an export has.
+
+    They include extra state, and the buffers that are not persistent.
+    """
+    if not patterns:
+        return set()
+
+    state: dict[str, object] = dict(root.named_buffers(remove_duplicate=False))
+    for key, value in root.state_dict(keep_vars=True).items():
+        state[key] = value if isinstance(value, Tensor) else object()  # equal constants may share their ID
     tensors = {key.replace(_COMPILED_PART, ""): value for key, value in state.items()}
 
     modules = {}
@@ -246,11 +322,19 @@ def _public_config(config: Mapping[str, Any]) -> dict[str, Any]:
 def _are_equal(tensors: Mapping[str, Tensor], others: Mapping[str, Tensor]) -> bool:
     if tensors.keys() != others.keys():
         return False
-    dense = [name for name, tensor in tensors.items() if tensor.layout is torch.strided]
-    return all(tensors[name].cpu().equal(others[name].cpu()) for name in dense)
+    for name, tensor in tensors.items():
+        parts = zip(plain_tensors(tensor), plain_tensors(others[name]), strict=False)
+        if not all(part.cpu().equal(other.cpu()) for part, other in parts):
+            return False
+    return True
 
 
 def _can_be_averaged(buffer: Tensor) -> bool:
-    if buffer.is_complex() or buffer.layout is not torch.strided:
+    """Return whether float32 can carry a buffer. It can't carry packed weights in 32-bit integers."""
+    if buffer.is_complex() or buffer.is_quantized or buffer.layout is not torch.strided:
         return False
-    return bool(buffer.float().isfinite().all())
+    if len(list(inner_tensors(buffer))) > 1:
+        return False
+    if buffer.is_floating_point():
+        return bool(buffer.float().isfinite().all())
+    return buffer.float().to(buffer.dtype).equal(buffer)

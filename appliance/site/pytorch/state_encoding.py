@@ -6,6 +6,7 @@ A JSON array ``[type, content]`` stands for each value that is no scalar.
 import inspect
 import json
 import math
+import sys
 from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any
@@ -15,20 +16,22 @@ import torch
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
+from appliance.site.float32_conversion import view_as_array
+from appliance.site.wrapped_tensors import is_wrapper
 
 _LENGTH_BYTES = 8
 _COLLECTIONS = {"list": list, "tuple": tuple, "set": set}
 
 
 def encode_state(state: object) -> list[bytes | memoryview]:
-    """Return the parts of an encoded state. They share memory with its CPU tensors. Raises OperatorError."""
+    """Return the parts of an encoded state. They share memory with its large CPU tensors. Raises OperatorError."""
     encoder = _Encoder()
     structure = json.dumps(encoder.encode(state, path="keep")).encode()
     return [len(structure).to_bytes(_LENGTH_BYTES, "little"), structure, *encoder.buffers]
 
 
 def decode_state(content: memoryview) -> Any:
-    """Reverse ``encode_state``. The tensors are on the CPU."""
+    """Reverse ``encode_state``. Each tensor returns to its device, or to the CPU if this process lacks that."""
     structure_end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
     structure = json.loads(bytes(content[_LENGTH_BYTES:structure_end]))
     return _Decoder(content[structure_end:]).decode(structure)
@@ -44,8 +47,10 @@ class _Encoder:
             return ["numpy", self._encode_array(value)]
         if value is None or isinstance(value, bool | int | float | str):
             return value
-        if isinstance(value, Tensor) and value.layout is torch.strided:
-            return ["tensor", self._encode_tensor(value)]
+        if isinstance(value, Tensor) and value.layout is torch.strided and not value.is_quantized:
+            return self._encode_tensor(value, path)
+        if isinstance(value, torch.device):
+            return ["device", str(value)]
         if isinstance(value, torch.dtype):
             return ["dtype", _dtype_name(value)]
         if isinstance(value, Mapping):
@@ -71,13 +76,24 @@ class _Encoder:
             items.append([self.encode(key, path), self.encode(item, f"{path}[{key!r}]")])
         return items
 
-    def _encode_tensor(self, tensor: Tensor) -> list[object]:
-        flat = tensor.detach().cpu().contiguous().reshape(-1)
-        self.buffers.append(flat.view(torch.uint8).numpy().data)
+    def _encode_tensor(self, tensor: Tensor, path: str) -> list[object]:
+        on_cpu = tensor.detach().cpu()
+        if is_wrapper(on_cpu):
+            return ["wrapper", self._encode_wrapper(tensor, path)]
+
+        flat = on_cpu.contiguous().reshape(-1)
+        self.buffers.append(view_as_array(flat.view(torch.uint8)).data)
 
         # A fused optimizer needs its state in the parameter's memory layout. empty_like removes gaps and overlaps.
         strides = torch.empty_like(tensor, device="meta").stride()
-        return [_dtype_name(tensor.dtype), list(tensor.shape), list(strides)]
+        return ["tensor", [_dtype_name(tensor.dtype), list(tensor.shape), list(strides), str(tensor.device)]]
+
+    def _encode_wrapper(self, tensor: Any, path: str) -> object:
+        """Encode a tensor subclass by its inner tensors, as for the 8-bit state of torchao's optimizers."""
+        names, context = tensor.__tensor_flatten__()
+        inner = {name: getattr(tensor, name) for name in names}
+        kind = type(tensor)
+        return self.encode([kind.__module__, kind.__name__, inner, context, tensor.shape, tensor.stride()], path)
 
     def _encode_array(self, value: np.ndarray[Any, Any] | np.generic) -> list[object]:
         self.buffers.append(memoryview(value.tobytes()))
@@ -95,6 +111,10 @@ class _Decoder:
         kind, content = node
         if kind == "tensor":
             return self._decode_tensor(*content)
+        if kind == "wrapper":
+            return _rebuild_wrapper(*self.decode(content))
+        if kind == "device":
+            return _available_device(content)
         if kind == "numpy":
             return self._decode_array(*content)
         if kind == "dtype":
@@ -107,13 +127,15 @@ class _Decoder:
         items = {self.decode(key): self.decode(item) for key, item in content}
         return Counter(items) if kind == "counter" else items
 
-    def _decode_tensor(self, dtype: str, shape: list[int], strides: list[int]) -> Tensor:
+    def _decode_tensor(self, dtype: str, shape: list[int], strides: list[int], device: str = "cpu") -> Tensor:
+        """Releases up to 0.8 stored no device."""
         tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
         tensor.reshape(-1).view(torch.uint8).numpy()[:] = self._read(tensor.nbytes)
-        if list(tensor.stride()) == strides:
+        target = _available_device(device)
+        if target.type == "cpu" and list(tensor.stride()) == strides:
             return tensor
 
-        strided = torch.empty_strided(shape, strides, dtype=tensor.dtype, device="cpu")
+        strided = torch.empty_strided(shape, strides, dtype=tensor.dtype, device=target)
         return strided.copy_(tensor)
 
     def _decode_array(self, dtype: str, shape: list[int], is_scalar: bool) -> Any:
@@ -125,6 +147,25 @@ class _Decoder:
         content = np.frombuffer(self._unread[:size], np.uint8)
         self._unread = self._unread[size:]
         return content
+
+
+def _available_device(name: str) -> torch.device:
+    """Return the named device, or else the first of its type, or else the CPU. A site may have lost a GPU."""
+    device_type, _, _ = name.partition(":")
+    for candidate in (name, device_type):
+        try:
+            return torch.empty(0, device=candidate).device
+        except (AssertionError, ImportError, RuntimeError):  # each backend has its own way to fail
+            continue
+    return torch.device("cpu")
+
+
+def _rebuild_wrapper(module: str, name: str, *flattened: Any) -> Any:
+    """Import nothing, and call only a tensor subclass that the script has loaded. Raises OperatorError."""
+    kind = getattr(sys.modules.get(module), name, None)
+    if not isinstance(kind, type) or not issubclass(kind, Tensor) or not is_wrapper(kind):
+        raise OperatorError(f"the kept state has a tensor of the class {module}.{name}, which the script lacks")
+    return kind.__tensor_unflatten__(*flattened)  # type: ignore[attr-defined]  # see is_wrapper
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

@@ -1,0 +1,126 @@
+"""Verifies that the global model has all that training changes in a script's module, except what ``local`` names."""
+
+import contextlib
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor, nn
+
+from appliance.common.errors import OperatorError
+from appliance.site.pytorch.averaged_masks import MaskCheck
+from appliance.site.pytorch.extra_state import ExtraState
+from appliance.site.pytorch.learned_buffers import LearnedBufferCheck
+from appliance.site.pytorch.script_module import UNSHARED_STATE, ScriptModule
+from appliance.site.pytorch.tensor_checksums import Checksum, compute_checksum
+from appliance.site.work import Work
+
+CHANGED_TENSORS = "changed-tensors"
+"""The kind of the error for a tensor that appears, vanishes or changes its shape during the loop."""
+
+
+class StateChecks:
+    """Methods raise OperatorError.
+
+    Attributes:
+        kept: the objects to keep, by name.
+    """
+
+    def __init__(self, module: ScriptModule) -> None:
+        self._module = module
+        tensors = module.tensors()
+        self._shapes = {name: tensor.shape for name, tensor in tensors.items() if name not in module.frozen}
+        self._frozen_before: dict[str, Checksum] = {}
+
+        self._masks = MaskCheck(module)
+        self._extra_state = ExtraState(module)
+        self._learned_buffers = LearnedBufferCheck(module)
+        self.kept = {"masks": self._masks, "extra state": self._extra_state}
+
+    def before_training(self) -> None:
+        tensors = self._module.tensors()  # on a CPU, bitsandbytes thereby undoes its packing for inference
+        self._require_same_tensors(tensors)
+        self._frozen_before = self._sum_frozen(tensors)
+        self._masks.before_training()
+        self._extra_state.before_training()
+        self._learned_buffers.before_training()
+
+    def after_training(self) -> None:
+        tensors = self._module.tensors()
+        self._require_same_tensors(tensors)
+        self._require_frozen_unchanged(tensors)
+        self._require_finite_ranges()
+        self._masks.after_training()
+        self._extra_state.after_training()
+        self._learned_buffers.after_training()
+
+    @contextlib.contextmanager
+    def evaluating(self, work: Work | None) -> Iterator[None]:
+        """Check a work's global model, and the block that evaluates it. Only rank 0 has a work."""
+        if work is not None and self._masks.has_masks:
+            self._masks.require_whole_numbers(work.weights)
+        with self._learned_buffers.evaluating():
+            yield
+
+    def _require_same_tensors(self, tensors: dict[str, Tensor]) -> None:
+        for name in self._module.state_dict():
+            if name not in self._shapes and name not in self._module.frozen:
+                raise OperatorError(
+                    f"the script has added the tensor {name} during the loop, but a study's tensors are fixed",
+                    kind=CHANGED_TENSORS,
+                    remedy="create it before the loop: for pruning with prune.identity, and for a layer that builds "
+                    "itself with one forward pass. Register a cache with persistent=False",
+                )
+
+        for name, shape in self._shapes.items():
+            if name not in tensors:
+                raise OperatorError(
+                    f"the script has removed the tensor {name} during the loop, but a study's tensors are fixed",
+                    kind=CHANGED_TENSORS,
+                    remedy="remove it after the loop",
+                )
+            if tensors[name].shape != shape:
+                raise OperatorError(
+                    f"the tensor {name} had the shape {list(shape)} when the loop began, and now has "
+                    f"{list(tensors[name].shape)}, but a study's tensors are fixed",
+                    kind=CHANGED_TENSORS,
+                    remedy="if the first input sets its shape, run one forward pass before the loop, on made-up "
+                    "inputs, because all members get the initial model. Register a cache with persistent=False",
+                )
+
+    def _sum_frozen(self, tensors: dict[str, Tensor]) -> dict[str, Checksum]:
+        return {name: compute_checksum(tensors[name]) for name in self._module.frozen if name in tensors}
+
+    def _require_frozen_unchanged(self, tensors: dict[str, Tensor]) -> None:
+        for name, checksum in self._sum_frozen(tensors).items():
+            if not checksum.has_other_values(self._frozen_before.get(name, checksum)):
+                continue
+
+            if isinstance(tensors[name], nn.Parameter):
+                raise OperatorError(
+                    f"training has changed {name}, which sites don't exchange because it was frozen when the loop "
+                    "began",
+                    kind=UNSHARED_STATE,
+                    remedy="set its requires_grad to True before the loop",
+                )
+            raise OperatorError(
+                f"training has changed the buffer {name}, which sites don't exchange because it began with values "
+                "that are not finite, or that float32 can't hold",
+                kind=UNSHARED_STATE,
+                remedy=f'begin with finite real numbers to share it, or keep it at each site with local=["{name}"]',
+            )
+
+    def _require_finite_ranges(self) -> None:
+        """A range is sent if it is empty or complete. NaN is left to the check of diverged training."""
+        if not self._module.ranges:
+            return
+
+        state = self._module.state_dict()
+        for minimum, maximum in self._module.ranges:
+            if torch.isposinf(state[minimum]).any() or torch.isneginf(state[maximum]).any():
+                raise OperatorError(
+                    f"training has set only a part of the range from {minimum} to {maximum}, and sites can't average "
+                    "the infinities that remain",
+                    kind=UNSHARED_STATE,
+                    remedy="begin with finite numbers to share it, or keep it at each site with "
+                    f'local=["{minimum}", "{maximum}"]',
+                )
