@@ -8,7 +8,7 @@ import msgspec
 
 from appliance.common.clock import Clock
 from appliance.common.data_problems import DataProblem, is_failure
-from appliance.common.errors import OperatorError
+from appliance.common.errors import NoStepError, OperatorError
 from appliance.common.ids import Digest, Monotonic, StudyName
 from appliance.common.log_throttle import Throttle
 from appliance.common.text_sanitizing import escape_unprintable
@@ -506,8 +506,10 @@ class WorkQueue:
         if assignment is None:
             return
         self._step_history.on_failed(assignment)
-        self._record_outcome(assignment, has_failed=why == "task")
-        self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=str(error)))
+        lacks_step = error.kind == NoStepError.kind  # that has its own absence, and a dry run could add nothing
+        self._record_outcome(assignment, has_failed=why == "task" and not lacks_step)
+        if not lacks_step:
+            self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=str(error)))
         self.advances.add(number, assignment.order)
         assignment.fail(error, why)
 

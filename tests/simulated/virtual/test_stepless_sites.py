@@ -61,6 +61,7 @@ async def test_needed_sites_train_again_and_then_pause_the_study_until_it_is_res
             (problem,) = _study(cluster).problems
             assert problem.kind == "study-paused"
             assert "node2 and node3" in problem.what
+            assert "fault-training" in {each.kind for each in cluster["node3"].status().problems}
             if pauses == 2:
                 _take_no_step(cluster, "node2", times=MAX_ATTEMPTS - 1)
             await submit_request(cluster, "node0", SetStudyState(study=_study(cluster).name, to="resume"))
