@@ -16,6 +16,10 @@ from appliance.protocol.metrics import ACCURACY, BUILTIN_METRICS, LOSS, MetricSp
 from appliance.protocol.model_metadata import Metrics
 
 _WIDTH = 80
+_MAX_NAME_WIDTH = 24
+"""A longer name of a site is folded."""
+_SAMPLES_WIDTH = len("samples")
+_COLUMN_GAP = 3
 _SUBJECTS = {"global": "the global model", "personalized": "the personalized model", "alone": "training alone"}
 
 
@@ -23,22 +27,44 @@ def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: s
     """Print one table for all sites, and the differences that their samples support."""
     present = [(name, each) for site in sites.values() for name, each in models_of(site).items() if each is not None]
     models: list[str] = [name for name in ("alone", "global", "personalized") if name in dict(present)]
-    metrics = []
-    for metric in (watched, ACCURACY, AUROC):
+    metrics: list[MetricSpec] = []
+    custom_names = [name for _, each in present for name in without_internal_metrics(each.own)]
+    custom = [MetricSpec(name=name, better=watched.better) for name in dict.fromkeys(custom_names)]
+    for metric in (watched, ACCURACY, AUROC, *custom):
         is_reported = any(metric.get_value(each) is not None for _, each in present)
-        if is_reported and metric not in metrics:
+        if is_reported and metric.name not in (shown.name for shown in metrics):
             metrics.append(metric)
 
     if not metrics:
         return
     click.echo("\n" + wrap(heading, width=_WIDTH))
     if models == ["global"]:
-        _print_table(_global_table(sites, metrics))
+        for group in _group_columns(sites, metrics):
+            _print_table(_global_table(sites, group))
         return
 
     _print_table(_comparison_table(sites, metrics, models))
     for text in _describe_verdicts(sites, watched):
         click.echo(wrap(escape_unprintable(text), indent=2, width=_WIDTH))
+
+
+def _group_columns(sites: Mapping[str, SiteResult], metrics: list[MetricSpec]) -> Iterator[list[MetricSpec]]:
+    """Yield the metrics in groups that fit into one table, beside the sites' names and samples."""
+    name_width = min(max(map(len, ("site", *sites))), _MAX_NAME_WIDTH)
+    room = _WIDTH - name_width - _SAMPLES_WIDTH - 2 * _COLUMN_GAP
+
+    group: list[MetricSpec] = []
+    width = 0
+    for metric in metrics:
+        values = [_format_value(metric, site.global_model) for site in sites.values()]
+        column_width = max(map(len, (metric.name, *values))) + _COLUMN_GAP
+        if group and width + column_width > room:
+            yield group
+            group = []
+            width = 0
+        group.append(metric)
+        width += column_width
+    yield group
 
 
 def _global_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec]) -> Table:

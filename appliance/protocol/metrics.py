@@ -89,6 +89,14 @@ def without_internal_metrics(metrics: Iterable[MetricName]) -> tuple[MetricName,
     return tuple(name for name in metrics if name not in (EXACT_ACCURACY, NO_ACCURACY))
 
 
+def limit_metrics(names: Collection[MetricName], watch: str, limit: int) -> tuple[MetricName, ...]:
+    """Return up to ``limit`` names in their order: the watched one, the built-in ones, and the first others."""
+    preferred = {watch, watch.replace("_", " "), *REPORTED_PROPORTIONS}
+    ranked = sorted(names, key=lambda name: name not in preferred)
+    selected = set(ranked[:limit])
+    return tuple(name for name in names if name in selected)
+
+
 def with_reported_builtins(metrics: Metrics) -> Metrics:
     """Fill in the built-in metrics of a task without classes from its custom metrics of the same names."""
     reported = metrics.own

@@ -31,9 +31,15 @@ MAX_CLASSES = 1000
 """The limit on a task's classes. With more, a site's evaluation statistics would be larger than many models."""
 ClassCount = Annotated[int, Meta(ge=0, le=MAX_CLASSES)]
 
+MAX_METRIC_NAME_LENGTH = 40
 MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9 %._/()-]{0,39}\Z")]
 """The display name of a task's custom metric."""
-MAX_METRICS = 8
+MAX_CUSTOM_METRICS = 64
+MAX_METRICS = MAX_CUSTOM_METRICS + 1
+"""A program's study also has ``EXACT_ACCURACY`` or ``NO_ACCURACY``."""
+MAX_REPORTED_METRICS = 16
+"""The most custom metrics in a ``SiteReport``. All sites' reports of a round must fit into one entry of the log."""
+_MAX_FORMATTED_METRICS = 8
 MetricNames = Annotated[tuple[MetricName, ...], Meta(max_length=MAX_METRICS)]
 
 Encoding = Literal["float32", "float16", "int8"]
@@ -189,9 +195,15 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         if self.has_accuracy:
             parts.append(with_margin("accuracy", self.accuracy))
         parts.append(with_margin("loss", self.loss))
-        for name, value in self.own.items():
-            parts.append(f"{name} {value:g}")
-        return ", ".join(parts)
+        return ", ".join(parts + self.format_custom("g"))
+
+    def format_custom(self, number_format: str) -> list[str]:
+        """Format as many custom metrics as suit a line of text, and count the others."""
+        parts = [f"{name} {value:{number_format}}" for name, value in self.own.items()]
+        omitted = len(parts) - _MAX_FORMATTED_METRICS
+        if omitted > 0:
+            parts[_MAX_FORMATTED_METRICS:] = [f"and {omitted} more"]
+        return parts
 
 
 MAX_NORM = 1e50

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -14,6 +15,7 @@ from appliance.aggregation.model_description import TensorDescription, read_desc
 from appliance.aggregation.serialization import STATE_PREFIX, Metadata, data_size, encode_header, parse, read_layout
 from appliance.common.errors import OperatorError
 from appliance.common.zero_copy import join
+from appliance.protocol.metrics import METRIC_ALIASES
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.site.float32_conversion import from_float32, split_tensor, to_float32
 from appliance.site.mapped_file import Content, store, writable_copy
@@ -21,6 +23,7 @@ from appliance.site.scores import ScoreReport
 
 Weights = dict[str, Any]
 _MIN_STORED_VALUES = 2**12
+_MAIN_METRIC = re.compile(f"{METRIC_ALIASES['loss']}|{METRIC_ALIASES['accuracy']}", re.IGNORECASE)
 
 
 class EncodedWeights:
@@ -146,12 +149,33 @@ def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes | EncodedWeights
 
 
 def encode_metrics(metrics: Mapping[str, Any], samples: int, scores: ScoreReport | None = None) -> bytes:
-    """Return the body of ``PUT /v1/work/NUMBER/metrics``. Raises OperatorError unless each value is one number."""
-    values = {str(name): to_number(name, value) for name, value in metrics.items()}
+    """Return the body of ``PUT /v1/work/NUMBER/metrics``. Raises OperatorError like ``split_metrics``."""
+    values, not_numbers = split_metrics(metrics)
     report: dict[str, object] = {"samples": samples, "metrics": values}
+    if not_numbers:
+        report["not_numbers"] = not_numbers
     if scores is not None:
         report["scores"] = msgspec.to_builtins(scores)
     return json.dumps(report).encode()
+
+
+def split_metrics(metrics: Mapping[str, Any]) -> tuple[dict[str, float | None], list[str]]:
+    """Return the metrics that are single numbers, and the names of the others, such as a library's results by class.
+
+    Raises OperatorError if the loss or the accuracy is no number, or no metric is.
+    """
+    numbers = {}
+    errors = {}
+    for name, value in metrics.items():
+        try:
+            numbers[str(name)] = to_number(name, value)
+        except OperatorError as error:
+            errors[str(name)] = error
+
+    for name, failure in errors.items():
+        if not numbers or _MAIN_METRIC.fullmatch(name.replace("_", " ")):
+            raise failure
+    return numbers, list(errors)
 
 
 def to_count(name: str, value: Any) -> int:

@@ -52,7 +52,7 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
         yield MARGIN_NOTE
     if omitted:
         headings = ", ".join(column.heading for column in omitted)
-        yield f"A wider terminal also shows: {headings}."
+        yield from textwrap.wrap(f"A wider terminal also shows: {headings}.", width=80)
 
 
 def _fit_columns(

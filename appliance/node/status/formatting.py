@@ -403,7 +403,7 @@ def build_quality_view(status: Status) -> QualityView | None:
         baseline = format_percent(majority_baseline)
         details.append(f"accuracy {format_percent(metrics.accuracy)} (majority baseline {baseline})")
     if metric == LOSS:  # the loss alone is hard to interpret
-        details.extend(f"{name} {value:.4g}" for name, value in metrics.own.items())
+        details += metrics.format_custom(".4g")
 
     has_noise = any(study.name == status.study and study.has_noisy_metrics for study in status.studies)
     noise_note = ", with DP noise" if has_noise else ""

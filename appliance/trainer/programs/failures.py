@@ -57,6 +57,7 @@ _LINK_ADVICE = (
     "if the code reads this path from the site's data, add "
     'links = {{ "{name}" = "/srv/..." }} under [data.NAME] in node.toml, and run p2pfl-node reload'
 )
+_EMPTY_DATASET_ADVICE = "a dataset is empty at this site, so check its path, and the code's filters and split"
 _DIRECTORY_ADVICE = "if the code writes this file, it must create {directory} first, in its own working directory"
 _DEBUGGER_ADVICE = "breakpoint() works only under p2pfl-node check on a terminal (docs/reference/running-code.md)"
 _CONFINEMENT_ADVICE = (
@@ -121,7 +122,7 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
 
 
 def advise(error: BaseException) -> str:
-    """Return the remedy for a failed download, a missing or denied file, or a debugger, after "; "; otherwise ""."""
+    """Return the remedy for a failed download, missing data, a denied file, or a debugger, after "; "; otherwise ""."""
     if type(error).__name__ == "BdbQuit" and not os.isatty(0):
         return f"; {_DEBUGGER_ADVICE}"
 
@@ -129,6 +130,8 @@ def advise(error: BaseException) -> str:
         return f"; {_DOWNLOAD_ADVICE}"
 
     for cause in causes(error):
+        if "num_samples=0" in str(cause):  # from the sampler of a DataLoader
+            return f"; {_EMPTY_DATASET_ADVICE}"
         if name := _find_missing_relative_file(cause):
             return _advise_on_file(name[:_MAX_NAME_LENGTH])
         if isinstance(cause, PermissionError) and cause.filename is not None:

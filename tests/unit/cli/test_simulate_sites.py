@@ -226,3 +226,15 @@ def test_repeated_persons_get_no_verdict_and_a_failure_alone_keeps_the_other_res
     assert "b: training alone" in result.stderr.partition("Error:")[2]
     assert [site["gains"].get("global_vs_alone") for site in sites] == ["unclear", None, "better"]
     assert Path("out/model.safetensors").exists()
+
+
+def test_surplus_metrics_are_named_and_the_others_are_shown_for_each_site_in_80_columns():
+    many = '**{f"average_precision_{each}": step for each in range(70)}'
+    Path("train.py").write_text(SCRIPT.replace("step / 100)}", f"step / 100), {many}}}"))
+    result = simulate("train.py", *SITES)
+
+    _, by_site = result.stdout.split("Each site's results")
+    assert "average precision 63" in by_site
+    assert "average precision 64" not in result.stdout
+    assert max(map(len, by_site.splitlines())) <= 80
+    assert "average precision 69" in " ".join(result.stderr.split())

@@ -283,3 +283,13 @@ def test_steps_of_local_layers_count(tmp_path):
             script.backward()
             optimizer.step()
     assert not study.failures
+
+
+def test_empty_training_set_is_named_unless_the_site_only_evaluates(tmp_path):
+    script = Script()
+    with pytest.raises(OperatorError, match="empty"), OneSiteStudy(tmp_path / "trains", [1]).running() as study:
+        list(federate(script.model, train_samples=0, **study.arguments))
+
+    with OneSiteStudy(tmp_path / "evaluates", [1], order={"is_validation_only": True}).running() as study:
+        for _ in federate(script.model, train_samples=0, **study.arguments):
+            script.step()

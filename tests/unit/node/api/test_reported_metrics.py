@@ -8,11 +8,12 @@ import pytest
 import torch
 
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.site_reports import agrees_with, build_report, pool_reports
+from appliance.aggregation.site_reports import agrees_with, build_report, is_permitted, pool_reports
+from appliance.cluster.raft.messages import MAX_ENTRY_BYTES
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.node.api.reported_metrics import MetricsReport, complete_counts, convert_report, declared_metrics
 from appliance.protocol.metrics import display_metric_names, without_internal_metrics
-from appliance.protocol.model_metadata import Norms
+from appliance.protocol.model_metadata import MetricNames, Norms
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.site.payloads import encode_metrics, to_count
@@ -94,18 +95,59 @@ def test_usual_names_for_loss_and_accuracy_are_recognized(names):
     [
         ({"dice": 0.5}, "loss"),
         ({"loss": 1, "accuracy": 85.0}, "accuracy"),
-        ({"loss": 1, "f1": 85.0}, "f1"),
-        ({"loss": 1, "a_b": 1, "a b": 2}, "a b"),
-        ({"loss": 1, "recall@5": 1}, "recall@5"),
-        ({"loss": 1, "accuracy (exact)": 1}, "reserved"),
-        ({"loss": 1, "dice": torch.ones(3)}, "dice"),
-        ({"loss": 1, "dice": "high"}, "dice"),
-        ({"loss": 1} | {f"dice{number}": 1 for number in range(8)}, "dice7"),
+        ({"val_loss": torch.ones(3), "accuracy": 0.5}, "val_loss"),
+        ({"dice": "high"}, "dice"),
     ],
 )
 def test_invalid_metrics_are_rejected_by_name(metrics, named):
     with pytest.raises((RemoteError, OperatorError), match=named):
         order_for(metrics)
+
+
+@pytest.mark.parametrize("surplus", [{"f1": 85.0}, {"by_class": torch.ones(3)}, {"report": "good"}, {"nested": {}}])
+def test_unusable_surplus_metric_is_left_out_and_named(surplus):
+    metrics = {"loss": 1, "dice": 0.5, **surplus}
+    assert pooled((metrics, 10)).own == {"dice": 0.5}
+    [text] = convert_report(report(metrics), order_for(metrics)).left_out
+    assert next(iter(surplus)) in text
+
+
+def test_any_name_gets_a_valid_one_of_its_own_whatever_the_order():
+    long = "a_very_long_name_of_a_dataset_{}_and_of_its_split_and_cosine_ndcg@10"
+    names = [
+        "a_b",
+        "a b",
+        "a:b",
+        "recall@5",
+        "accuracy (exact)",
+        "Δloss",
+        "准确率",
+        "召回率",
+        "",
+        *map(long.format, "xy"),
+    ]
+    metrics = {"val_loss": 99, **{name: number for number, name in enumerate(names)}}
+    result = pooled((metrics, 10), (dict(reversed(metrics.items())), 10))
+
+    assert (result.loss, sorted(result.own.values())) == (99, list(range(len(names))))
+    assert result.own["recall at 5"] == names.index("recall@5")
+    msgspec.convert(list(result.own), MetricNames)
+
+
+def test_study_shares_the_watched_metric_and_the_first_others_and_names_the_rest():
+    metrics = {"loss": 1, **{f"{'m' * 36}_{number:03}": number for number in range(100)}}
+    names = [name.replace("_", " ") for name in metrics][1:]
+    order = order_for(metrics, watch=names[-1], better="higher")
+    counts = shared_counts(order, dict(reversed(metrics.items())))
+
+    assert list(counts.metrics(by_class=True).own) == [*names[:63], names[-1]]
+    [text] = convert_report(report(metrics), order).left_out
+    assert [name for name in names if name in text] == names[63:-1]
+
+    site_report = build_report(5, counts, Norms(), watch=names[-1])
+    assert list(site_report.metrics.own) == [*names[:15], names[-1]]
+    assert is_permitted(site_report, SHARED)
+    assert 40 * len(msgspec.msgpack.encode(site_report)) < MAX_ENTRY_BYTES / 4
 
 
 def test_accuracy_of_zero_differs_from_no_accuracy():
@@ -118,14 +160,15 @@ def test_accuracy_that_only_some_sites_report_is_never_diluted():
     assert pooled(with_accuracy, without).accuracy == 0.8
     assert not pooled(without, with_accuracy).has_accuracy
     for initial, other in ((with_accuracy, without), (without, with_accuracy)):
-        [warning] = convert_report(report(*other), order_for(initial[0])).warnings
+        converted = convert_report(report(*other), order_for(initial[0]))
+        [warning] = converted.warnings + converted.left_out
         assert "accuracy" in warning
 
 
 def test_custom_metric_is_averaged_over_the_sites_that_define_it():
     sites = [({"loss": 1, **metrics}, 10) for metrics in ({"dice": 0.4}, {"dice": math.nan}, {"iou": 0.9})]
     assert pooled(*sites).own == {"dice": 0.4}
-    [warning] = convert_report(report(*sites[2]), order_for(sites[0][0])).warnings
+    [warning] = convert_report(report(*sites[2]), order_for(sites[0][0])).left_out
     assert "iou" in warning
 
 
