@@ -11,8 +11,10 @@ from typing import Any
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.zero_copy import hash_buffer
-from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND
+from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
+from appliance.protocol.settings import FLOWER_TASK
 from appliance.site.connection import RETRY_S, Connection, Ending, ProblemKind, RoundOverError
+from appliance.site.devices import DeviceWatch, observing_steps
 from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
 from appliance.site.payloads import EncodedWeights
@@ -212,7 +214,8 @@ class WorkLoop:
         thread = threading.Thread(target=self._send_heartbeats, args=(work, done), name="p2pfl-heartbeat", daemon=True)
         thread.start()
         try:
-            yield
+            with observing_steps(work.on_step):
+                yield
         finally:
             done.set()
 
@@ -280,6 +283,38 @@ class _LoopWork(Work):
         self._was_told_to_end = False
         self.latest_progress: tuple[float, str, ProblemKind] = 0.0, "", "other"
         self.steps = StepReporter(self.number)
+        self._devices = DeviceWatch()
+
+    def _follow_model(self, model: Any) -> None:
+        with self._failing_on_error():
+            self._devices.follow(model)
+
+    def on_step(self, optimizer: Any) -> None:
+        """Check and report the device at an optimizer's first step. Raises OperatorError."""
+        if self.kind != TRAINING_ROUND:
+            return
+        with self._failing_on_error():
+            has_news = self._devices.on_step(optimizer)
+        if has_news:
+            self._report_device()
+
+    @contextlib.contextmanager
+    def _failing_on_error(self) -> Iterator[None]:
+        """Give the node the error with its remedy, even if the program catches it."""
+        try:
+            yield
+        except OperatorError as error:
+            with contextlib.suppress(*_INTERRUPTIONS):
+                self.fail(error)
+            raise
+
+    def _report_device(self) -> None:
+        """Use another connection, because any thread may take a step."""
+        if self.study["task"]["name"] == FLOWER_TASK:  # another process trains
+            return
+        body = json.dumps({"name": self._devices.describe()}).encode()
+        with contextlib.closing(self._loop.node.copy()) as node, contextlib.suppress(OperatorError):
+            node.ask("PUT", f"/v1/work/{self.number}/device", body)
 
     def progress(self, share: float, problem: str = "", *, kind: ProblemKind = "other") -> Ending:
         ending = super().progress(share, problem, kind=kind)
@@ -301,6 +336,10 @@ class _LoopWork(Work):
         if result.metrics or self.kind != STATISTICS_ROUND:
             self._loop.latest_metrics = result.metrics
 
+        if self.kind == TRAINING_ROUND:
+            with self._failing_on_error():
+                self._devices.require_gpu()
+        self._report_device()
         self.steps.report(self._site)  # the next round's estimate needs the full count
         try:
             return super()._send(result)

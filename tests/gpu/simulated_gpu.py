@@ -35,6 +35,8 @@ class State:
     generator = torch.Generator()
     owner = 0
     has_asserted = False
+    peak_bytes = 0
+    """The size of the largest tensor so far, which stands for the peak memory."""
     reads = 0
     """The number of values and tensors read back. On a GPU, each waits for all queued kernels."""
 
@@ -42,6 +44,12 @@ class State:
 class _Module(backend_registration._DummyBackendModule):
     def is_available(self):
         return False  # so that libraries don't select it themselves
+
+    def max_memory_allocated(self, device=None):
+        return State.peak_bytes
+
+    def get_device_name(self, device=None):
+        return "simulated"
 
     def manual_seed_all(self, seed):
         State.generator.manual_seed(seed)
@@ -67,6 +75,7 @@ class GpuTensor(Tensor):
         layout = {"strides": host.stride(), "storage_offset": host.storage_offset(), "dtype": host.dtype}
         tensor = Tensor._make_wrapper_subclass(cls, host.shape, device=DEVICE, **layout)
         tensor.host = host
+        State.peak_bytes = max(State.peak_bytes, host.numel() * host.element_size())
         return tensor
 
     @classmethod

@@ -210,6 +210,7 @@ class FederatedLoop:
             )
             for work in works:
                 self._check_work(work)
+                work._follow_model(self._module.root)
                 self._work = work
                 yield work
 

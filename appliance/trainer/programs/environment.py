@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.site.devices import DEVICE_VARIABLE
 from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import OWN_MODEL_VARIABLE
@@ -82,6 +83,7 @@ def program_environment(study: Study, site: "SiteSettings", code: Path, scratch:
         "PYTHONUNBUFFERED": "1",
         "P2PFL_SITE": str(socket.absolute()),
         STUDY_VARIABLE: f"{study.name}@{study.digest}",
+        DEVICE_VARIABLE: site.machine.device,
         bootstrap.SETUP_VARIABLE: json.dumps(setup),
         "FLWR_TELEMETRY_ENABLED": "0",
         "FLWR_DISABLE_UPDATE_CHECK": "1",

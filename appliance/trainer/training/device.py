@@ -12,6 +12,7 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Machine
+from appliance.site.devices import explain_missing_cuda
 from appliance.tensors.nested_tensors import CPU, leaves, tensors_in, to_device
 from appliance.trainer.task import Stored, Task
 
@@ -35,7 +36,7 @@ def select_device(settings: Machine) -> torch.device:
     if settings.device != "cpu" and torch.cuda.is_available():
         return torch.device("cuda")
     if settings.device == "cuda":
-        raise OperatorError(f"trainer.device is cuda, but {_no_cuda_reason()}; auto falls back to the CPU")
+        raise OperatorError(f"trainer.device is cuda, but {explain_missing_cuda()}; auto falls back to the CPU")
     return CPU
 
 
@@ -44,14 +45,8 @@ def describe_device(device: torch.device, settings: Machine) -> str:
     if device.type == "cuda":
         return f"cuda ({torch.cuda.get_device_name(device)})"
     if device == CPU and settings.device == "auto":
-        return f"cpu ({_no_cuda_reason()})"
+        return f"cpu ({explain_missing_cuda()})"
     return device.type
-
-
-def _no_cuda_reason() -> str:
-    if torch.version.cuda:
-        return "PyTorch finds no CUDA device"
-    return "this PyTorch is built without CUDA"
 
 
 def move_task(task: Task, device: torch.device) -> None:
