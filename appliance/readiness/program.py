@@ -33,6 +33,7 @@ from appliance.readiness.initial_tensors import report_initial_tensors
 from appliance.readiness.participation import find_exclusion
 from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.report import DryRun, report_rows
+from appliance.readiness.restart_trial import try_restart
 from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
 from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
@@ -55,14 +56,10 @@ def dry_run_program(
     """Train a bundle's program for one round if this site trains, and then evaluate. Raises OperatorError.
 
     Args:
-        is_command: false in the trainer, whose log also has the output of real rounds.
+        is_command: false in the trainer, whose log also has the output of real rounds, and which omits the restart.
     """
-    machine = config.trainer
-    if python := machine.python or trainer_python(config):
-        machine = replace(machine, python=Path(python))
-    setup = SiteSetup(
-        name=config.node, datasets=config.data, machine=machine, code_dir=site_code_directory(config, study.task)
-    )
+    setup = _set_up_site(config, study)
+    is_script = task_type(study.task).runner_module is None  # a ClientApp has a new process for each message
     label = "" if is_command else f"{config.node}, dry run"
     uses_terminal = is_command and is_interactive()
 
@@ -77,6 +74,7 @@ def dry_run_program(
         update = None
         before = None
         slow_warning = ""
+        restart = ""
         if study.trains_at(config.node) and not study.is_evaluation_only:
             train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
             began_at = system_clock()
@@ -93,21 +91,20 @@ def dry_run_program(
             raise OperatorError(site.evaluation_failure)
         metrics = evaluation.local_metrics or local_counts(order, evaluation.result).metrics()
 
+        if is_command and is_script and update is not None:
+            restart = try_restart(site, train_order, model, update.weights)
+
     samples = evaluation.result.samples if update is None else update.result.samples
     exclusion = find_exclusion(study, config.node, samples)
 
     size = format_size(len(model))
     lines = report_rows("python", [escape_unprintable(site.settings.python)])
+    lines += report_rows("device", textwrap.wrap(escape_unprintable(site.device), 66))
     lines += report_rows("model", [f"{size} per update"])
     metric = _choose_metric(study, evaluation.metric_names)
     lines += report_rows("one round", _describe_round(update, before, metrics, metric))
-    if study.initial is not None and base is None:
-        lines += report_rows("initial", textwrap.wrap(_OWN_WEIGHTS, 66))
-    elif not task_type(study.task).has_server_app:
-        trained = None if update is None else update.weights
-        lines += report_initial_tensors(model, trained, base)
-    if update is not None and has_same_parameters(model, update.weights):
-        lines += _report_unchanged_weights(model)
+    lines += report_rows("restart", textwrap.wrap(restart, 66))
+    lines += _report_weights(study, model, update, base)
 
     if slow_warning:
         lines.append(format_warning(slow_warning))
@@ -124,6 +121,26 @@ def dry_run_program(
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+def _set_up_site(config: Config, study: Study) -> SiteSetup:
+    machine = config.trainer
+    if python := machine.python or trainer_python(config):
+        machine = replace(machine, python=Path(python))
+    code_dir = site_code_directory(config, study.task)
+    return SiteSetup(name=config.node, datasets=config.data, machine=machine, code_dir=code_dir)
+
+
+def _report_weights(study: Study, model: bytes, update: Submission | None, base: BaseModel | None) -> list[str]:
+    lines = []
+    if study.initial is not None and base is None:
+        lines += report_rows("initial", textwrap.wrap(_OWN_WEIGHTS, 66))
+    elif not task_type(study.task).has_server_app:
+        trained = None if update is None else update.weights
+        lines += report_initial_tensors(model, trained, base)
+    if update is not None and has_same_parameters(model, update.weights):
+        lines += _report_unchanged_weights(model)
+    return lines
 
 
 def _report_unchanged_weights(model: bytes) -> list[str]:

@@ -5,14 +5,14 @@ import contextlib
 import logging
 import queue
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
-from appliance.common.errors import NoStepError, OperatorError
+from appliance.common.errors import ApplianceError, NoStepError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.consent.privacy_limit import find_budget_conflict
@@ -24,7 +24,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.model_metadata import FINAL_EVALUATION, Metrics
+from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
@@ -42,7 +42,14 @@ POLL_INTERVAL_S = 0.05
 FAILURE_EXIT_TIMEOUT_S = 1.0
 """A program that has reported a failure itself may be about to print its traceback."""
 
+IsEnough = Callable[[Assignment, float], bool]
+"""Takes a work, and the seconds since the program has taken it."""
+
 logger = logging.getLogger(__name__)
+
+
+class WorkCutShortError(ApplianceError):
+    """The caller of ``ProgramSite.execute`` has seen enough of a work, and the program was ended."""
 
 
 class ProgramSite:
@@ -83,12 +90,17 @@ class ProgramSite:
         self._updates = UpdateStore(folder / "update")
         self._program: Program | None = None
         self._is_stopping = False
+        self._has_trained = False
         self.workspace = folder / "workspace"
         self.evaluation_failure = ""
         """Why the program has last submitted work without metrics; empty if it never has."""
         self.has_repeated_persons = False
         self.without_advance_s = 0.0
         """The longest time for which the latest work did not advance. As on a node, the start-up does not count."""
+        self.device = ""
+        """The device and the peak memory that the program has named, in its latest training if it has trained."""
+        self.steps = 0
+        """The optimizer steps of the latest training."""
         # The kernel kills a program when the thread that started it ends.
         self._launcher_thread = ThreadPoolExecutor(max_workers=1)
 
@@ -138,8 +150,8 @@ class ProgramSite:
         except OperatorError as error:
             started.put(error)
 
-    def execute(self, order: WorkOrder, base: bytes | None) -> Submission:
-        """See ``SiteTrainer.execute``."""
+    def execute(self, order: WorkOrder, base: bytes | None, *, is_enough: IsEnough | None = None) -> Submission:
+        """See ``SiteTrainer.execute``. Raises WorkCutShortError once ``is_enough`` returns True."""
         digest = None
         if base is not None:
             digest = self._models.put(base)
@@ -153,7 +165,7 @@ class ProgramSite:
         waiter = threading.Thread(target=self._enqueue, args=(assignment,), daemon=True)
         waiter.start()
         try:
-            self._run_program(assignment)
+            self._run_program(assignment, is_enough)
             result = assignment.wait()
             if self._study.is_private_script and order.kind == FINAL_EVALUATION:
                 self._wait_for_evaluation()
@@ -171,6 +183,11 @@ class ProgramSite:
             self.evaluation_failure = assignment.problem
             logger.warning("%s: %s", self._name, assignment.problem)
 
+        if order.kind == TRAINING_ROUND:
+            self.steps = 0 if assignment.steps is None else assignment.steps.done
+        if order.kind == TRAINING_ROUND or not self._has_trained:
+            self.device = assignment.device
+        self._has_trained |= order.kind == TRAINING_ROUND
         self.has_repeated_persons |= assignment.persons.max_rows > 1
         weights = self._updates.weights.require(result.digest, "the program's result")
         self._updates.discard_weights(result.digest)
@@ -240,7 +257,7 @@ class ProgramSite:
             raise OperatorError("the program was stopped")
         return program.wait(POLL_INTERVAL_S)
 
-    def _run_program(self, assignment: Assignment) -> None:
+    def _run_program(self, assignment: Assignment, is_enough: IsEnough | None) -> None:
         """Keep the program running until the assignment is done. Raises OperatorError if the program fails."""
         program = self._program
         is_newly_started = program is None
@@ -250,6 +267,7 @@ class ProgramSite:
         self.without_advance_s = 0.0
         advances = assignment.advances
         advanced_at = system_clock()
+        taken_at = advanced_at
         while not assignment.is_done:
             exit_status = self._wait(program)
             is_starting = not assignment.is_with_trainer or start_up_marker(program.scratch).exists()
@@ -257,6 +275,12 @@ class ProgramSite:
                 advances = assignment.advances
                 advanced_at = system_clock()
             self.without_advance_s = max(self.without_advance_s, system_clock() - advanced_at)
+
+            if is_starting:
+                taken_at = system_clock()
+            if is_enough is not None and exit_status is None and is_enough(assignment, system_clock() - taken_at):
+                program.kill()
+                raise WorkCutShortError
 
             if exit_status is None or assignment.is_done:
                 continue

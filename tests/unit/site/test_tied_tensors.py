@@ -48,7 +48,7 @@ def test_dry_run_evaluates_an_update_with_all_names(tmp_path, monkeypatch):
     program = ProgramModel(tied_network())
     loaded_names = []
 
-    def execute(_, order, base):
+    def execute(_, order, base, is_enough=None):
         if base is None:
             weights = program.initial_model(b"")
         else:
@@ -59,4 +59,4 @@ def test_dry_run_evaluates_an_update_with_all_names(tmp_path, monkeypatch):
     monkeypatch.setattr(ProgramSite, "execute", execute)
     [file] = create_cluster(tmp_path / "c", ClusterPlan(nodes=1))
     dry_run_program(config.load(file), with_code(CODE), CODE, None)
-    assert loaded_names == [{"0.weight", "1.weight"}] * 2
+    assert loaded_names == [{"0.weight", "1.weight"}] * 3
