@@ -34,6 +34,32 @@ def test_values_keep_their_types():
     assert repr(decoded) == repr(state)
 
 
+def test_tensor_that_release_0_8_stored_without_a_device_is_on_the_cpu():
+    stored = (
+        b'4\x00\x00\x00\x00\x00\x00\x00["dict", [["a", ["tensor", ["float32", [2], [1]]]]]]\x00\x00\x80?\x00\x00\x00@'
+    )
+    assert decode_state(memoryview(stored))["a"].tolist() == [1, 2]
+
+
+def test_tensor_of_a_device_that_the_site_has_lost_is_on_the_cpu():
+    structure = b'["tensor", ["uint8", [1], [1], "cuda:99"]]'
+    stored = len(structure).to_bytes(8, "little") + structure + b"\x07"
+    assert decode_state(memoryview(stored)).tolist() == [7]
+
+
+def test_list_keeps_the_tensors_that_an_optimizer_trains_and_leaves_others_alone(tmp_path):
+    master, batch = torch.ones(1, requires_grad=True), torch.tensor([5.0])
+    variables = {"masters": [master], "replay": [torch.zeros(1)]}
+    store = KeptStateStore(tmp_path, KeptObjects([variables]))
+    store.save(1)
+    master.data += 1
+    variables["replay"] = [batch]
+
+    store.restore(1)
+    assert variables["masters"][0] is master
+    assert (master.item(), variables["replay"][0].item(), batch.item()) == (1, 0, 5)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_restored_optimizer_and_scheduler_continue_exactly(tmp_path, name):
