@@ -28,10 +28,12 @@ class GradientTrace:
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
+        # A backward pass in a compiled function would compile the hook too.
+        uncompiled = torch.compiler.disable(self._on_gradient)  # type: ignore[no-untyped-call]
         with contextlib.ExitStack() as hooks:
             for parameter in self.parameters:
                 if parameter.requires_grad:
-                    on_gradient = functools.partial(self._on_gradient, parameter)
+                    on_gradient = functools.partial(uncompiled, parameter)
                     hooks.enter_context(parameter.register_hook(on_gradient))  # type: ignore[no-untyped-call]
             yield
 

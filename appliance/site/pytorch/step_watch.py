@@ -10,14 +10,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from appliance.common.errors import NoStepError
-from appliance.site.float32_conversion import split_tensor
 from appliance.site.pytorch.gradient_scalers import GradientScalers
 from appliance.site.pytorch.gradient_trace import GradientTrace, has_values
 from appliance.site.pytorch.kept_state import KeptStateStore
 from appliance.site.pytorch.optimizer_state import PendingGradients, listening_to_steps
-
-_INTEGER_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""By their size in bytes."""
+from appliance.site.pytorch.tensor_checksums import Checksum, compute_checksum, plain_tensors
 
 _skipped = functools.partial(
     NoStepError,
@@ -200,7 +197,7 @@ def _parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
 
 
 def _are_free_of_nan(buffers: Iterable[Tensor]) -> bool:
-    return not any(buffer.isnan().any() for buffer in buffers if buffer.layout is torch.strided)
+    return not any(values.isnan().any() for buffer in buffers for values in plain_tensors(buffer))
 
 
 def _versions(tensors: Iterable[Tensor]) -> list[int]:
@@ -212,17 +209,5 @@ def _count_graph_nodes() -> int:
     return int(torch.autograd._get_sequence_nr())  # type: ignore[attr-defined]  # PyTorch does not export it
 
 
-def _checksums(tensors: Iterable[Tensor]) -> list[int]:
-    """Return the sums of the tensors' bits, which notice the smallest change, and need no copy of the model."""
-    sums = []
-    for tensor in tensors:
-        values = tensor.detach()
-        if type(values) is not Tensor or values.layout is not torch.strided or values.is_quantized or values.is_meta:
-            sums.append(tensor._version)
-            continue
-
-        if values.is_complex():
-            values = torch.view_as_real(values)
-        bits = values.view(_INTEGER_TYPES[values.element_size()])
-        sums.append(sum(int(part.sum()) for part in split_tensor(bits)))
-    return sums
+def _checksums(tensors: Iterable[Tensor]) -> list[Checksum]:
+    return [compute_checksum(tensor) for tensor in tensors]

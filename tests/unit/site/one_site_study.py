@@ -8,6 +8,7 @@ import torch
 from msgspec.structs import replace
 
 from appliance.aggregation.serialization import read_metadata, with_metadata
+from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Rounds, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import SiteInfo, WorkOrder
@@ -78,3 +79,18 @@ class OneSiteStudy:
         result = self.node.wait_for_result(self.assignment)
         assert self.assignment.ending != "stop"
         return result and self.node.updates.weights.require(result.digest, "the update")
+
+
+class RepeatingStudy(OneSiteStudy):
+    """Records the kinds of the failures, and continues with the next listed round."""
+
+    def __init__(self, *arguments, **sections):
+        super().__init__(*arguments, **sections)
+        self.failures = []
+
+    def _ask(self, kind, round_, base):
+        try:
+            return super()._ask(kind, round_, base)
+        except OperatorError as error:
+            self.failures.append((round_, error.kind))
+            return None

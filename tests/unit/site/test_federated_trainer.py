@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from appliance.common.errors import OperatorError
 from appliance.site.work import Work
 from p2pfl_node import declare_operators, federate_trainer
-from tests.unit.site.one_site_study import OneSiteStudy
+from tests.unit.site.one_site_study import OneSiteStudy, RepeatingStudy
 
 pytestmark = [
     pytest.mark.slow,
@@ -129,6 +129,27 @@ class TestTrainers:
 
         assert_same(killed.final, calm.final)
         assert_same(repeated.final, calm.final)
+
+
+@pytest.mark.parametrize("create_trainer", [lightning_trainer, hugging_face_trainer])
+@pytest.mark.parametrize("settings", [{}, pytest.param({"max_steps": 9}, marks=pytest.mark.release)])
+def test_round_without_a_step_is_repeated_as_if_it_had_not_been_tried(tmp_path, monkeypatch, create_trainer, settings):
+    with OneSiteStudy(tmp_path / "calm", [1, 2, 3]).running() as calm:
+        train(create_trainer, 3, calm, **settings)
+
+    forward = Network.forward
+
+    def forward_with_detached_loss(network, inputs, labels):
+        loss = forward(network, inputs, labels)["loss"]
+        is_faulty = network.training and 3 < len(network.rates) <= 6
+        return {"loss": loss.detach().requires_grad_() if is_faulty else loss}
+
+    monkeypatch.setattr(Network, "forward", forward_with_detached_loss)
+    with RepeatingStudy(tmp_path / "repeated", [1, 2, 2, 3]).running() as repeated:
+        train(create_trainer, 3, repeated, **settings)
+
+    assert repeated.failures == [(2, "no-step")]
+    assert_same(repeated.final, calm.final)
 
 
 @pytest.mark.release

@@ -13,7 +13,7 @@ from appliance.site.pytorch import step_watch
 from appliance.site.pytorch.gradient_scalers import GradientScalers
 from appliance.site.pytorch.optimizer_state import PendingGradients
 from p2pfl_node import federate
-from tests.unit.site.one_site_study import OneSiteStudy
+from tests.unit.site.one_site_study import OneSiteStudy, RepeatingStudy
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
 
@@ -202,21 +202,6 @@ def test_forgotten_step_after_one_batch_shows_once_its_gradient_is_cleared():
     assert (first, second.kind) == (None, NoStepError.kind)
 
 
-class RepeatingStudy(OneSiteStudy):
-    """Records the kinds of the failures, and continues with the next listed round."""
-
-    def __init__(self, *arguments, **sections):
-        super().__init__(*arguments, **sections)
-        self.failures = []
-
-    def _ask(self, kind, round_, base):
-        try:
-            return super()._ask(kind, round_, base)
-        except OperatorError as error:
-            self.failures.append((round_, error.kind))
-            return None
-
-
 class KilledError(Exception):
     pass
 
@@ -293,3 +278,21 @@ def test_empty_training_set_is_named_unless_the_site_only_evaluates(tmp_path):
     with OneSiteStudy(tmp_path / "evaluates", [1], order={"is_validation_only": True}).running() as study:
         for _ in federate(script.model, train_samples=0, **study.arguments):
             script.step()
+
+
+@pytest.mark.filterwarnings("ignore")  # the compiler imports deprecated parts of PyTorch
+def test_compiled_step_counts_and_is_not_compiled_again_for_each_round():
+    sources = []
+
+    def backend(graph, _):
+        sources.append(graph.print_readable(print_output=False))
+        return graph
+
+    script = Script(lr=0.0)
+    step = torch.compile(script.step, backend=backend)
+    assert failures(script, lambda _: step(), rounds=2) == [None] * 2
+    compiled = len(sources)
+
+    assert failures(script, lambda _: step()) == [None] * 3
+    assert len(sources) == compiled
+    assert not any("gradient_trace" in source for source in sources)
