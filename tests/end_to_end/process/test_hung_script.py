@@ -1,4 +1,4 @@
-"""A bundle's script on real nodes, whose DataLoader deadlocks once."""
+"""A bundle's script on real nodes, which hangs or only waits."""
 
 import contextlib
 
@@ -36,6 +36,32 @@ for epoch in federate(model, lambda: {"loss": 1.0}, train_samples=20, val_sample
         optimizer.zero_grad()
         time.sleep(0.25)
 """
+THREE_WAYS = """\
+import os, subprocess, threading, time
+import numpy as np
+from p2pfl_node import Site
+
+def log_forever():
+    while True:
+        time.sleep(0.2)
+        with open("tracker.log", "a") as file:
+            print("alive", file=file, flush=True)
+            os.fsync(file.fileno())
+
+with open("starts", "a") as file:
+    file.write("x")
+threading.Thread(target=log_forever, daemon=True).start()
+for work in Site().work(initial={"w": np.zeros(2)}):
+    if work.epochs and "node0" in os.getcwd():
+        work.progress(0.5)
+        subprocess.run(["sleep", "8"], check=True)
+    elif work.study_round == 3 and not os.path.exists("hung"):
+        open("hung", "w").close()
+        while "node1" in os.getcwd():
+            pass
+        threading.Event().wait()
+    work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
+"""
 
 
 @pytest.mark.release
@@ -61,3 +87,23 @@ def test_deadlocked_worker_is_restarted_and_its_site_counts(tmp_path):
         log = (workspace(cluster, "hung", "node1") / "program-output.log").read_text()
         assert "in __getitem__" in log
         assert "in _try_get_data" in log
+
+
+@pytest.mark.release
+def test_scripts_that_wait_or_spin_or_block_beside_a_tracker_are_each_restarted_once(tmp_path):
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "train.py").write_text(THREE_WAYS)
+    with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        cluster.run("study", "new", "ways", "--bundle", source, "--task", "train.py")
+        edit(cluster, "ways", last=4, deadline_s=6.0)
+        cluster.run("study", "start", "ways.toml")
+
+        until(lambda: cluster["node0"].status().stalled_s, "status shows the wait", within_s=100)
+        cluster.wait_state("ways", "finished")
+
+        assert {model.updates for model in cluster["node0"].lineage()[1:]} == {3}
+        starts = [len((workspace(cluster, "ways", node) / "starts").read_text()) for node in cluster.nodes]
+        assert starts == [2, 2, 2]
