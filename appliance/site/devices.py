@@ -118,12 +118,16 @@ def observing_steps(listener: Callable[[Any], None]) -> Iterator[None]:
 @functools.cache
 def _register_step_hook() -> None:
     """Register one hook, and never remove it, because ``torch.compile`` compiles again if the hooks change."""
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_notify_step_listeners)
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_on_step)
 
 
-def _notify_step_listeners(optimizer: Any, *_: object) -> None:
-    if sys.modules["torch"].compiler.is_compiling():
-        return
+def _on_step(optimizer: Any, *_: object) -> None:
+    compiler = sys.modules["torch"].compiler
+    if not compiler.is_compiling():
+        compiler.disable(_notify_step_listeners)(optimizer)  # after a graph break, it would try to compile each call
+
+
+def _notify_step_listeners(optimizer: Any) -> None:
     for listener in _step_listeners.copy():
         listener(optimizer)
 

@@ -91,7 +91,9 @@ def _register_step_hook() -> None:
 
     The garbage collector may close an abandoned loop during a step, and PyTorch fails if its hooks change then.
     """
-    register_optimizer_step_post_hook(_notify_step_listeners)
+    # Traced listeners would make ``torch.compile`` compile the step again whenever their state changes.
+    hook = torch.compiler.disable(_notify_step_listeners)  # type: ignore[no-untyped-call]  # PyTorch has no annotation
+    register_optimizer_step_post_hook(hook)
 
 
 def _notify_step_listeners(optimizer: Optimizer, *_: Any) -> None:

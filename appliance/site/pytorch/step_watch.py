@@ -144,9 +144,6 @@ class StepWatch:
         return not has_built_graph or not self._has_optimizer()
 
     def _on_step(self, optimizer: Optimizer) -> None:
-        if torch.compiler.is_compiling():  # a compiled step can't be examined
-            self._has_stepped = True
-            return
         if self._has_stepped:
             return
         if getattr(optimizer, "found_inf", False):  # a scaler calls a fused optimizer, which then skips the step itself

@@ -2,6 +2,7 @@
 
 import contextlib
 
+import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -20,3 +21,26 @@ def test_abandoned_loop_may_be_closed_during_a_step_of_another():
             torch.optim.SGD([parameter], lr=0.1).step()
 
     assert gradients.state_dict() == {}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # the compiler imports deprecated parts of PyTorch
+def test_compiled_step_is_compiled_once_for_all_rounds(request):
+    request.addfinalizer(torch.compiler.reset)
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    pending = PendingGradients(list(model.parameters()))
+    graphs = []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph
+
+    step = torch.compile(optimizer.step, backend=backend)
+    for _ in range(3):
+        with pending.watching():
+            optimizer.zero_grad()
+            model(torch.ones(2)).sum().backward()
+            step()
+        assert pending.state_dict() == {}
+    assert len(graphs) == 1
