@@ -290,9 +290,12 @@ def test_compiled_step_counts_and_is_not_compiled_again_for_each_round():
 
     script = Script(lr=0.0)
     step = torch.compile(script.step, backend=backend)
-    assert failures(script, lambda _: step(), rounds=2) == [None] * 2
-    compiled = len(sources)
+    counts = []
 
-    assert failures(script, lambda _: step()) == [None] * 3
-    assert len(sources) == compiled
+    def body(_):
+        step()
+        counts.append(len(sources))
+
+    assert failures(script, body, rounds=6) == [None] * 6
+    assert counts[1] == counts[-1]
     assert not any("gradient_trace" in source for source in sources)

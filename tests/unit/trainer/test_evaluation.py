@@ -123,7 +123,7 @@ class SignTask(Task):
         ({"above": 1}, r"2 classes .* out of range"),
         ({"above": -1}, r"2 classes .* out of range"),
         ({"metrics": {"": Tensor.sub}}, r"metrics are \[''\]"),
-        ({"metrics": dict.fromkeys("123456789", Tensor.sub)}, "metrics are .* at most 8"),
+        ({"metrics": dict.fromkeys(map(str, range(65)), Tensor.sub)}, "metrics are .* at most 64"),
         (
             {"metrics": {"sure": lambda outputs, _: outputs.max()}},
             r"metric sure .* 20 samples, .* shape \(\)",

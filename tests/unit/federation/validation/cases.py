@@ -504,6 +504,9 @@ CASES = {
     "request with the last sequence number": anchored_case(INVALID, signed_under("c", "c", PAUSE, 2**62 - 1)),
     # Requests
     "request": case(VALID, PAUSE_REQUEST),
+    "pause for a site without a step": case(VALID, signed("c", replace(PAUSE, stepless=("c",))), before=STARTED),
+    "pause that blames only others": case(INVALID, signed("c", replace(PAUSE, stepless=("a",))), before=STARTED),
+    "pause that names a stranger": case(INVALID, signed("c", replace(PAUSE, stepless=("c", "z"))), before=STARTED),
     "request with an invalid signature": case(INVALID, signed("c", PAUSE, b"false")),
     "request from a non-member": case(INVALID, signed("e", PAUSE)),
     "request with a revoked certificate": case(UNVERIFIED, PAUSE_REQUEST, is_current=lambda _: False),
