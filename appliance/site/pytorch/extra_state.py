@@ -1,6 +1,5 @@
 """What layers return from ``get_extra_state``. Sites share it only if it is a tensor."""
 
-import contextlib
 import dataclasses
 import numbers
 from collections.abc import Mapping
@@ -11,7 +10,7 @@ from torch import Tensor
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.script_module import UNSHARED_STATE, ScriptModule
-from appliance.site.pytorch.state_encoding import decode_state, encode_state
+from appliance.site.pytorch.state_encoding import encode_state
 from appliance.site.pytorch.tensor_checksums import compute_checksum
 
 
@@ -39,19 +38,15 @@ class ExtraState:
     def state_dict(self) -> dict[str, Any]:
         states = {}
         for name, layer in self._module.layers_with_extra_state().items():
-            with contextlib.suppress(OperatorError):  # only pickle could store it
-                states[name] = decode_state(memoryview(_encode(layer.get_extra_state())))
+            state = layer.get_extra_state()
+            if _encode(state) is not None:
+                states[name] = state
         return states
 
     def load_state_dict(self, states: Mapping[str, Any]) -> None:
         """Leave an equal state alone, because the stored one has only built-in types."""
         for name, layer in self._module.layers_with_extra_state().items():
-            if name not in states:
-                continue
-            is_equal = False
-            with contextlib.suppress(OperatorError):
-                is_equal = _encode(layer.get_extra_state()) == _encode(states[name])
-            if not is_equal:
+            if name in states and _encode(layer.get_extra_state()) != _encode(states[name]):
                 layer.set_extra_state(states[name])
 
     def _summarize_shared_layers(self) -> dict[str, object]:
@@ -62,8 +57,12 @@ class ExtraState:
         return summaries
 
 
-def _encode(state: object) -> bytes:
-    return b"".join(encode_state(state))
+def _encode(state: object) -> bytes | None:
+    """Return None for a state that only pickle could store."""
+    try:
+        return b"".join(encode_state(state))
+    except OperatorError:
+        return None
 
 
 def _summarize(value: object) -> object:

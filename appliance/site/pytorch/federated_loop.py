@@ -412,7 +412,6 @@ class FederatedLoop:
         """Yield every ``stride``-th of a round's epochs or steps, and submit the result."""
         self._send_notices()
         self._state_checks.before_training()
-        global_buffers = self._module.copy_statistics() if self._own_buffers else {}
         with self._gradients.watching(), self._steps.watching():
             for done in range(0, len(numbers), stride):
                 if self._must_end(done / len(numbers)):
@@ -425,7 +424,7 @@ class FederatedLoop:
             self._fail_without_step(store, round_, failure)
             return
         if self._own_buffers:
-            self._report_replaced_buffers(global_buffers)
+            self._report_replaced_buffers()
             self._own_buffers = {}
 
         # Saved first, because the node does not ask again for a round whose update it has.
@@ -448,12 +447,19 @@ class FederatedLoop:
             if not is_simulated():
                 print_line(f"Round {round_.number} sends nothing, because {failure}.")
 
-    def _report_replaced_buffers(self, global_buffers: Mapping[str, Tensor]) -> None:
+    def _report_replaced_buffers(self) -> None:
         """Name the constants in which sites differ, because they may come from a site's data."""
+        if self._work is None:
+            return
+
+        global_model = self._work.state_dict()
         names = []
         for name, trained in self._module.copy_statistics().items():
             own = self._own_buffers[name]
-            if own.shape != trained.shape or not trained.equal(global_buffers[name]):
+            if own.shape != trained.shape or not trained.equal(global_model[name].float()):
+                continue
+            is_blank = own.isinf().all() or own.eq(0).all() or own.eq(1).all()  # as statistics begin
+            if is_blank:
                 continue
             if not own.allclose(trained, rtol=1e-3, atol=1e-4):  # aggregation rounds equal values too
                 names.append(name)

@@ -297,7 +297,7 @@ def _find_local_keys(root: nn.Module) -> set[str]:
         if isinstance(module, _Loss):  # its class weights come from the site's data
             buffers = module.named_buffers(path, recurse=False, remove_duplicate=False)
             keys.update(key for key, _ in buffers)
-        elif {"original_module", "modules_to_save"} <= module._modules.keys():
+        elif "original_module" in module._modules and "modules_to_save" in module._modules:
             # PEFT uses a trained copy instead, and the original is often a new head with random weights.
             original = module.get_submodule("original_module")
             keys.update(original.state_dict(prefix=f"{path}.original_module."))

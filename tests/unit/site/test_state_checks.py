@@ -155,10 +155,12 @@ HONEST = {
     "packed integers": lambda: Layer(torch.tensor([2**31 - 7], dtype=torch.int32)),
     "counter in the extra state": lambda: WithExtraState("steps"),
     "spectral norm": lambda: parametrizations.spectral_norm(nn.Linear(4, 4)),
+    "TorchScript": lambda: torch.jit.script(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))),
     "batch norm": lambda: nn.BatchNorm1d(4),
 }
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 @pytest.mark.parametrize("name", HONEST)
 def test_cache_counter_or_constant_raises_no_alarm(tmp_path, notices, name):
     _, study = run(tmp_path, HONEST[name])
@@ -203,9 +205,10 @@ def prepare_qat(backend=None):
         return quantization.prepare_qat(model)
 
 
-def test_observers_that_begin_at_infinity_are_averaged_and_exported(tmp_path):
+def test_observers_that_begin_at_infinity_are_averaged_and_exported(tmp_path, notices):
     maximum = "0.activation_post_process.activation_post_process.max_val"
-    model, study = run(tmp_path, prepare_qat, other=lambda _: {maximum: torch.tensor(9.0)})
+    model, study = run(tmp_path, prepare_qat, other=lambda _: {maximum: torch.tensor(9.0)}, fatal_epoch=2)
+    assert notices == {"nothing-kept"}
 
     alone = prepare_qat()
     alone(INPUTS[:3])
