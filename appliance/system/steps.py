@@ -48,7 +48,7 @@ def _is_compiling() -> bool:
     return bool(sys.modules["torch"].compiler.is_compiling())
 
 
-def _has_compiled() -> bool:
+def has_compiled() -> bool:
     """Return whether the program uses ``torch.compile``, which would compile again for each new forward hook."""
     backends = getattr(sys.modules.get("torch._dynamo.eval_frame"), "cached_backends", {})
     return any(backend is not None for backend in backends.values())
@@ -67,7 +67,7 @@ def count_advances() -> int:
 def counting_forward_passes() -> Iterator[None]:
     """Let an evaluation, which has no steps, advance the work while it calls PyTorch modules."""
     module = sys.modules.get("torch.nn.modules.module")
-    if module is None or _has_compiled():
+    if module is None or has_compiled():
         yield
         return
 

@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +25,7 @@ from appliance.site.pytorch.personal_epochs import PersonalSite, Start, leave_ow
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule
 from appliance.site.pytorch.script_module import LocalTensors, ScriptModule, SharedTensors
+from appliance.site.pytorch.starting_weights import StartingWeights
 from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.step_watch import StepWatch
 from appliance.site.script_metadata import ScriptMetadata, digest_value
@@ -43,6 +44,7 @@ class ScriptArguments:
     keep: Sequence[Any]
     local: LayerPatterns
     same: Mapping[str, Any] | None
+    after_load: Callable[[], object] | None = None
 
 
 class FederatedLoop:
@@ -73,10 +75,22 @@ class FederatedLoop:
             ranges=self._module.ranges,
         )
 
-        outside = self._find_unshared_parameters(arguments.keep)
+        outside = self._find_unshared_parameters(arguments)
         self._gradients = PendingGradients([*self._module.parameters(), *outside])
         self._state_checks = StateChecks(self._module)
+        self._ranks = Ranks()
+        self._start = StartingWeights(self._module, arguments.keep, arguments.after_load)
+        self._evaluator = Evaluator(
+            evaluate,
+            arguments.val_samples,
+            module=self._module,
+            keep=arguments.keep,
+            ranks=self._ranks,
+            notices=notices,
+        )
         own_state = {
+            "start": self._start,
+            "evaluator": self._evaluator,
             "schedule": schedule.kept,
             "local": LocalTensors(self._module),
             "outside": dict(enumerate(outside)),
@@ -87,8 +101,6 @@ class FederatedLoop:
         self._scalers = GradientScalers(arguments.keep)
         self._steps = StepWatch(self._module.root, self._gradients, self._scalers)
         self._model_copies = self._module.find_copies(arguments.keep)
-        self._ranks = Ranks()
-        self._evaluator = Evaluator(evaluate, arguments.val_samples, self._module, self._ranks, notices)
 
         self._site: Site | None = None
         self._work: Work | None = None
@@ -111,7 +123,7 @@ class FederatedLoop:
         for part in self._schedule.divide_alone():
             yield from part
 
-            evaluation = self._evaluator.run()
+            evaluation = self._evaluator.run_unwatched()
             if evaluation.metrics:
                 print_line(f"{self._schedule.noun} {part[-1]}: {evaluation}")
 
@@ -131,6 +143,7 @@ class FederatedLoop:
             if not round_.trains:
                 self._evaluate_only(round_)
                 continue
+            self._start.begin_round()
             with self._state_checks.evaluating(self._work):
                 evaluation = self._evaluator.run()
             if not has_trained:
@@ -164,10 +177,11 @@ class FederatedLoop:
         tensors = self._module.tensors()
         for name in names:
             self._ranks.broadcast_tensor(tensors[name])
+        self._start.refresh_copies()
 
-    def _find_unshared_parameters(self, keep: Sequence[Any]) -> list[Tensor]:
-        outside = find_outside_parameters(keep, self._module.parameters())
-        if outside:
+    def _find_unshared_parameters(self, arguments: ScriptArguments) -> list[Tensor]:
+        outside = find_outside_parameters(arguments.keep, self._module.parameters())
+        if outside and arguments.after_load is None:  # otherwise, they are master weights
             shapes = format_names([str(list(parameter.shape)) for parameter in outside])
             self._notices.add(
                 "unshared-parameters",
@@ -307,8 +321,9 @@ class FederatedLoop:
     def _evaluate_only(self, round_: Round) -> None:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
         undoing = self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext()
+        ends_trial = is_simulated() and not round_.is_preliminary
         with undoing, self._state_checks.evaluating(self._work):
-            evaluation = self._evaluator.run()
+            evaluation = self._evaluator.run_with_experiment(self._kept) if ends_trial else self._evaluator.run()
         if not round_.is_preliminary and not self._script.personal_epochs:
             self._leave_local_layers()  # the trainer may end this script before it learns of the study's end
         self._submit(evaluation)
@@ -366,6 +381,7 @@ class FederatedLoop:
             if self._personal is not None:
                 self._personal.require_consent()
                 self._personal.advance()
+            self._start.refresh_copies()  # as after a restart, which loads the previous epoch's model
             self._state_checks.before_training()
             with self._gradients.watching():
                 yield epoch
@@ -412,12 +428,13 @@ class FederatedLoop:
         """Yield every ``stride``-th of a round's epochs or steps, and submit the result."""
         self._send_notices()
         self._state_checks.before_training()
-        with self._gradients.watching(), self._steps.watching():
+        with self._gradients.watching(), self._steps.watching(), self._start.watching():
             for done in range(0, len(numbers), stride):
                 if self._must_end(done / len(numbers)):
                     return
                 self.part = numbers[done : done + stride]
                 yield numbers[done]
+                self._start.verify(is_after_step=self._schedule.noun == "step" and stride == 1)
         self._state_checks.after_training()
         failure = self._steps.find_failure()
         if self._ranks.all(failure is not None) and failure is not None:

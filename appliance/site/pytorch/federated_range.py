@@ -1,6 +1,6 @@
 """``federate``, which replaces ``range`` in a PyTorch script's training loop."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from numbers import Integral
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ def federate(
     local: LayerPatterns = (),
     same: Mapping[str, Any] | None = None,
     personal_epochs: int = 0,
+    after_load: Callable[[], object] | None = None,
 ) -> Iterator[int]:
     """Replace ``range`` in a training loop, whose body trains ``model`` for one epoch, or for one step.
 
@@ -48,8 +49,8 @@ def federate(
     In a study, each round loads and evaluates the global model, yields its epochs or steps, and submits the weights.
     After the loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after
     each epoch, or after each twentieth of the steps. In a private study, the body must train with ``train_private``,
-    and the metrics stay at the site. Such a study rejects ``steps``, ``local``, ``same`` and ``personal_epochs``.
-    For the exact rules, see docs/reference/training-programs.md.
+    and the metrics stay at the site. Such a study rejects ``steps``, ``local``, ``same``, ``personal_epochs`` and
+    ``after_load``. For the exact rules, see docs/reference/training-programs.md.
 
     Args:
         model: The network to train. The global weights are loaded into it in place. All members get the initial
@@ -79,6 +80,9 @@ def federate(
         personal_epochs: How many of the last ``epochs`` this site trains by itself, once the study has finished. After
             the loop, ``model`` is then the site's personalized model. Nothing about these epochs leaves the site. They
             can't be combined with ``steps``. See docs/reference/personalization.md#personal-epochs.
+        after_load: A function without arguments, which runs after each load of the global model, without gradients.
+            In it, copy the model's weights into any copy that training writes back, such as float32 master weights.
+            See docs/reference/training-programs.md#verified-facts.
 
     Returns:
         The numbers of the epochs or steps to train. If a round is repeated, its numbers are yielded again.
@@ -86,7 +90,9 @@ def federate(
     Raises:
         OperatorError: An argument is invalid, or the script does not fit the study.
     """
-    arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
+    arguments = ScriptArguments(
+        train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same, after_load=after_load
+    )
     schedule = _choose_schedule(epochs, steps, personal_epochs)
     loop: FederatedLoop
     if is_private_process():

@@ -1,7 +1,7 @@
 """``federate_trainer``: the loop of ``federate``, driven by a callback of Lightning's or Hugging Face's trainer."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,7 @@ def federate_trainer(
     local: LayerPatterns = (),
     same: Mapping[str, Any] | None = None,
     scores: bool = False,
+    after_load: Callable[[], object] | None = None,
 ) -> None:
     """Make the next ``trainer.fit`` of Lightning, or ``trainer.train`` of Hugging Face, take part in a study.
 
@@ -68,6 +69,7 @@ def federate_trainer(
         scores: Whether the study gets a classifier's results, such as the pooled AUROC. They come from the logits and
             labels of Hugging Face's evaluation, or from the ``logits`` and ``targets`` that Lightning's
             ``validation_step`` returns. See docs/reference/metrics.md#scores-of-a-script.
+        after_load: A function that is called after each load of the global model, as in ``federate``.
 
     Raises:
         OperatorError: ``trainer`` is no such trainer, or its library is too old. A study with differential privacy is
@@ -88,7 +90,9 @@ def federate_trainer(
         return
     _require_version(library)
 
-    arguments = ScriptArguments(train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same)
+    arguments = ScriptArguments(
+        train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same, after_load=after_load
+    )
     rounds = TrainerRounds(membership, arguments)
     callback = _new_callback(library)
     callback.attach(trainer, rounds, scores=scores)

@@ -8,9 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-_step_listeners: set[Callable[[Optimizer], None]] = set()
+StepListener = Callable[[Optimizer], None]
+
+_listeners_before: set[StepListener] = set()
+_listeners_after: set[StepListener] = set()
 
 
 def find_outside_parameters(keep: Sequence[Any], inside: Iterable[Tensor]) -> list[Tensor]:
@@ -75,30 +78,34 @@ class PendingGradients:
 
 
 @contextlib.contextmanager
-def listening_to_steps(listener: Callable[[Optimizer], None]) -> Iterator[None]:
-    """Call ``listener`` after each step of any optimizer in the block."""
-    _register_step_hook()
-    _step_listeners.add(listener)
+def listening_to_steps(listener: StepListener, *, is_before: bool = False) -> Iterator[None]:
+    """Call ``listener`` after each step of any optimizer in the block, or before it."""
+    _register_step_hooks()
+    listeners = _listeners_before if is_before else _listeners_after
+    listeners.add(listener)
     try:
         yield
     finally:
-        _step_listeners.discard(listener)
+        listeners.discard(listener)
 
 
 @functools.cache
-def _register_step_hook() -> None:
-    """Register one hook, and never remove it.
+def _register_step_hooks() -> None:
+    """Register the hooks once, and never remove them.
 
     The garbage collector may close an abandoned loop during a step, and PyTorch fails if its hooks change then.
     """
+    register_optimizer_step_pre_hook(_create_hook(_listeners_before))
+    register_optimizer_step_post_hook(_create_hook(_listeners_after))
+
+
+def _create_hook(listeners: set[StepListener]) -> Any:
+    def notify(optimizer: Optimizer, *_: Any) -> None:
+        for listener in listeners.copy():
+            listener(optimizer)
+
     # Traced listeners would make ``torch.compile`` compile the step again whenever their state changes.
-    hook = torch.compiler.disable(_notify_step_listeners)  # type: ignore[no-untyped-call]  # PyTorch has no annotation
-    register_optimizer_step_post_hook(hook)
-
-
-def _notify_step_listeners(optimizer: Optimizer, *_: Any) -> None:
-    for listener in _step_listeners.copy():
-        listener(optimizer)
+    return torch.compiler.disable(notify)  # type: ignore[no-untyped-call]  # PyTorch has no annotation
 
 
 def _is_unchanged(parameter: Tensor, gradient: Tensor, version: int) -> bool:

@@ -183,5 +183,7 @@ def _check_arguments(arguments: ScriptArguments, schedule: Schedule) -> None:
         raise refuse("personal_epochs", "no budget covers them", "fine-tune the exported model at the site instead")
     if arguments.local:
         raise refuse("local=", "the guarantee covers one model that all sites share", "share all layers")
+    if arguments.after_load:
+        raise refuse("after_load=", "no noise covers what it changes", "train the model's own parameters")
     if arguments.same:
         raise refuse("same=", "all members would get a hash of values from the data", "write them into the script")

@@ -66,10 +66,14 @@ class OneSiteStudy:
                 base = self.models[max(earlier for earlier in self.models if earlier < round_)]
                 update = self._ask("train", round_, base)
                 if update:
-                    self.models[round_] = b"".join(with_metadata(update, read_metadata(base)))
+                    aggregate = self._aggregate(round_, update)
+                    self.models[round_] = b"".join(with_metadata(aggregate, read_metadata(base)))
             self._ask("judge", 0, self.models[max(self.models)])
         finally:
             self.node.queue.info = SiteInfo(name="a", studies={"s": "finished"})
+
+    def _aggregate(self, _round, update):
+        return update
 
     def _ask(self, kind, round_, base):
         """Return the submitted weights; None if the test has paused the work."""

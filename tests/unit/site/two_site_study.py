@@ -12,11 +12,7 @@ class TwoSiteStudy(OneSiteStudy):
         super().__init__(folder, rounds, **arguments)
         self._other = other
 
-    def _ask(self, kind, round_, base):
-        update = super()._ask(kind, round_, base)
-        if kind != "train" or not update:
-            return update
-
+    def _aggregate(self, _round, update):
         own = safetensors.torch.load(bytes(update))
         other = own | self._other(own)
         return safetensors.torch.save({name: (own[name] + other[name]) / 2 for name in own})

@@ -1,0 +1,407 @@
+"""Small ways to train and to validate, which ``federate`` must get right or stop. It also runs as a site's script:
+
+python training_patterns.py PATTERN    with the site's number in the file P2PFL_DATA/site
+"""
+
+import copy
+import os
+import sys
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.nn.utils.fusion import fuse_linear_bn_eval
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+ROUNDS = 4
+SAMPLES = (96, 160)
+OTHER_MODEL = "other-model-evaluated"
+OVERWRITTEN = "global-model-overwritten"
+
+PATTERNS = {}
+
+
+class Plain:
+    """A subclass with a ``cause`` is faulty. Each of the two sites has mostly its own two of four classes."""
+
+    cause = None
+    needs_trial = False
+    """Whether only ``simulate`` and ``check`` can find the fault."""
+    after_load = None
+    batch_size = 16
+    dtype = torch.float32
+
+    def __init_subclass__(cls):
+        PATTERNS[cls.__name__] = cls
+
+    def __init__(self, site):
+        centers = torch.randn(4, 12, generator=torch.Generator().manual_seed(9))
+        generator = torch.Generator().manual_seed(site)
+        self.labels = torch.randint(2, (SAMPLES[site],), generator=generator) + 2 * site
+        self.labels[::8] = torch.randint(4, self.labels[::8].shape, generator=generator)
+        self.features = (centers[self.labels] + torch.randn(SAMPLES[site], 12, generator=generator)).to(self.dtype)
+
+        torch.manual_seed(0)
+        self.model = self.build().to(self.dtype)
+        self.keep = []
+        self.optimizer = self.create_optimizer()
+        self.keep.append(self.optimizer)
+
+    def build(self):
+        return nn.Sequential(nn.Linear(12, 16), nn.Tanh(), nn.Linear(16, 4))
+
+    def create_optimizer(self):
+        return torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.5)
+
+    def train(self, epoch):
+        for batch in torch.arange(len(self.labels)).split(self.batch_size):
+            self.model.zero_grad()
+            self.loss(self.model, batch).backward()
+            self.step()
+
+    def step(self):
+        self.optimizer.step()
+
+    def loss(self, network, batch=slice(None)):
+        return functional.cross_entropy(network(self.features[batch]).float(), self.labels[batch])
+
+    @torch.no_grad()
+    def evaluate(self):
+        return {"loss": self.validate().item()}
+
+    def validate(self):
+        return self.loss(self.model)
+
+    def run_with(self, weights):
+        """Return the loss of the bare weights, with which no module runs."""
+        first, first_bias, second, second_bias = weights
+        return self.loss(lambda rows: torch.tanh(rows @ first.T + first_bias) @ second.T + second_bias)
+
+    def join(self, **arguments):
+        from p2pfl_node import federate  # noqa: PLC0415 - the reference does without it
+
+        sizes = {"train_samples": len(self.labels), "val_samples": len(self.labels)}
+        loop = federate(
+            self.model, self.evaluate, **sizes, keep=self.keep, epochs=ROUNDS, after_load=self.after_load, **arguments
+        )
+        for epoch in loop:
+            self.train(epoch)
+
+
+PATTERNS["Plain"] = Plain
+
+
+def assign(targets, sources):
+    for target, source in zip(targets, sources, strict=True):
+        target.data.copy_(source.data)
+
+
+# What evaluate measures
+
+
+class FreshCopy(Plain):
+    def validate(self):
+        network = self.build()
+        network.load_state_dict(self.model.state_dict())
+        return self.loss(network)
+
+
+class HalfPrecisionCopy(Plain):
+    def validate(self):
+        return self.loss(copy.deepcopy(self.model).bfloat16().float())
+
+
+class FusedCopy(Plain):
+    def build(self):
+        return nn.Sequential(nn.Linear(12, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 4))
+
+    def validate(self):
+        first, norm, *others = copy.deepcopy(self.model)
+        return self.loss(nn.Sequential(fuse_linear_bn_eval(first, norm), *others))
+
+
+class BinarizedForValidation(Plain):
+    def validate(self):
+        weights = copy.deepcopy(list(self.model.parameters()))
+        assign(self.model.parameters(), [each.sign() for each in weights])
+        loss = self.loss(self.model)
+        assign(self.model.parameters(), weights)
+        return loss
+
+
+class Compiled(Plain):
+    def create_optimizer(self):
+        self.compiled = torch.compile(self.model, backend="eager", fullgraph=True)
+        return super().create_optimizer()
+
+    def validate(self):
+        return self.loss(self.compiled)
+
+
+class BareParameters(Plain):
+    def validate(self):
+        return self.run_with(self.model.parameters())
+
+
+class Teacher(Plain):
+    def create_optimizer(self):
+        self.teacher = self.build()
+        return super().create_optimizer()
+
+    def validate(self):
+        expected = self.teacher(self.features)
+        return functional.mse_loss(self.model(self.features), expected)
+
+
+class UnusedAverage(Plain):
+    def create_optimizer(self):
+        self.average = AveragedModel(self.model, multi_avg_fn=get_ema_multi_avg_fn(0.8))
+        self.keep.append(self.average)
+        return super().create_optimizer()
+
+    def step(self):
+        super().step()
+        self.average.update_parameters(self.model)
+
+
+class SharedAverage(Plain):
+    def build(self):
+        network = super().build()
+        average = AveragedModel(network, multi_avg_fn=get_ema_multi_avg_fn(0.8))
+        return nn.ModuleDict({"network": network, "average": average})
+
+    def loss(self, network, batch=slice(None)):
+        return super().loss(network["network" if torch.is_grad_enabled() else "average"], batch)
+
+    def step(self):
+        super().step()
+        self.model["average"].update_parameters(self.model["network"])
+
+
+class ValidatedAverage(UnusedAverage):
+    cause = OTHER_MODEL
+
+    def validate(self):
+        return self.loss(self.average)
+
+
+class SwappedAverage(UnusedAverage):
+    cause = OTHER_MODEL
+
+    def validate(self):
+        weights = copy.deepcopy(list(self.model.parameters()))
+        assign(self.model.parameters(), self.average.parameters())
+        loss = self.loss(self.model)
+        assign(self.model.parameters(), weights)
+        return loss
+
+
+class FunctionalAverage(UnusedAverage):
+    cause = OTHER_MODEL
+
+    def validate(self):
+        weights = dict(self.average.module.named_parameters())
+        return self.loss(lambda rows: torch.func.functional_call(self.model, weights, rows))
+
+
+class CopyFromBeforeTheLoop(Plain):
+    cause = OTHER_MODEL
+
+    def create_optimizer(self):
+        self.copy = copy.deepcopy(self.model)
+        return super().create_optimizer()
+
+    def validate(self):
+        return self.loss(self.copy)
+
+
+class BareAverage(UnusedAverage):
+    cause = OTHER_MODEL
+    needs_trial = True
+
+    def validate(self):
+        return self.run_with(self.average.parameters())
+
+
+class AverageAfterTheModel(UnusedAverage):
+    cause = OTHER_MODEL
+    needs_trial = True
+
+    def validate(self):
+        self.loss(self.model)
+        return self.loss(self.average)
+
+
+class ValidatedInTheBody(Plain):
+    cause = OTHER_MODEL
+    needs_trial = True
+    latest = torch.tensor(9.0)
+
+    def train(self, epoch):
+        super().train(epoch)
+        self.latest = self.loss(self.model)
+
+    def validate(self):
+        return self.latest
+
+
+# Where training begins
+
+
+class SolvedInOneStep(Plain):
+    """Each round's only step lands on the site's previous weights, without any copy of them."""
+
+    def create_optimizer(self):
+        return torch.optim.LBFGS(self.model.parameters(), max_iter=30, line_search_fn="strong_wolfe")
+
+    def build(self):
+        return nn.Linear(12, 4)
+
+    def train(self, epoch):
+        def closure():
+            self.model.zero_grad()
+            loss = self.loss(self.model) + sum(each.square().sum() for each in self.model.parameters())
+            loss.backward()
+            return loss
+
+        self.optimizer.state.clear()
+        self.optimizer.step(closure)
+
+
+class AveragingOptimizer(Plain):
+    def create_optimizer(self):
+        return torch.optim.ASGD(self.model.parameters(), lr=0.1, t0=2)
+
+
+class StepsByHand(Plain):
+    def step(self):
+        for parameter in self.model.parameters():
+            parameter.data -= 0.1 * parameter.grad
+
+
+class WarmUpFromZero(Plain):
+    def train(self, epoch):
+        self.optimizer.param_groups[0]["lr"] = 0.05 * epoch
+        super().train(epoch)
+
+
+class ClippedWeights(Plain):
+    def step(self):
+        super().step()
+        for parameter in self.model.parameters():
+            parameter.data.clamp_(-0.2, 0.2)
+
+
+class MasterWeights(Plain):
+    cause = OVERWRITTEN
+    dtype = torch.bfloat16
+
+    def create_optimizer(self):
+        self.masters = [each.detach().float().requires_grad_() for each in self.model.parameters()]
+        return torch.optim.Adam(self.masters, lr=0.02)
+
+    def step(self):
+        for master, parameter in zip(self.masters, self.model.parameters(), strict=True):
+            master.grad = parameter.grad.float()
+        self.optimizer.step()
+        assign(self.model.parameters(), self.masters)
+
+
+class MasterWeightsWithOneStep(MasterWeights):
+    batch_size = max(SAMPLES)
+
+
+class RefreshedMasterWeights(MasterWeights):
+    cause = None
+
+    def after_load(self):
+        assign(self.masters, self.model.parameters())
+
+
+class RefreshedInTheWrongDirection(MasterWeights):
+    def after_load(self):
+        assign(self.model.parameters(), self.masters)
+
+
+class FlatMasterWeights(Plain):
+    cause = OVERWRITTEN
+
+    def create_optimizer(self):
+        self.flat = nn.utils.parameters_to_vector(self.model.parameters()).detach().requires_grad_()
+        return torch.optim.Adam([self.flat], lr=0.02)
+
+    def step(self):
+        self.flat.grad = torch.cat([each.grad.flatten() for each in self.model.parameters()])
+        self.optimizer.step()
+        nn.utils.vector_to_parameters(self.flat.detach().clone(), self.model.parameters())
+
+
+class CopyingOptimizer(torch.optim.Optimizer):
+    """Steps a copy in its state, and moves the weights by ``share`` towards that copy."""
+
+    def __init__(self, parameters, share):
+        super().__init__(parameters, {"share": share})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                own = self.state[parameter].setdefault("own", parameter.clone())
+                own -= 0.1 * parameter.grad
+                parameter.sub_(0.1 * parameter.grad)
+                parameter.lerp_(own, group["share"])
+
+
+class CopyInTheOptimizer(Plain):
+    cause = OVERWRITTEN
+
+    def create_optimizer(self):
+        return CopyingOptimizer(self.model.parameters(), share=1.0)
+
+
+class GradualReturn(Plain):
+    cause = OVERWRITTEN
+
+    def create_optimizer(self):
+        return CopyingOptimizer(self.model.parameters(), share=0.05)
+
+
+class Lookahead(Plain):
+    cause = OVERWRITTEN
+    batch_size = 4
+
+    def create_optimizer(self):
+        self.slow = {"weights": [each.detach().clone() for each in self.model.parameters()], "steps": 0}
+        self.keep.append(self.slow)
+        return torch.optim.SGD(self.model.parameters(), lr=0.05)
+
+    def step(self):
+        super().step()
+        self.slow["steps"] += 1
+        if self.slow["steps"] % 4 == 0:
+            for slow, fast in zip(self.slow["weights"], self.model.parameters(), strict=True):
+                slow.lerp_(fast.data, 0.5)
+            assign(self.model.parameters(), self.slow["weights"])
+
+
+class RefreshedLookahead(Lookahead):
+    cause = None
+
+    def after_load(self):
+        assign(self.slow["weights"], self.model.parameters())
+
+
+class OwnCheckpointInEachEpoch(Plain):
+    cause = OVERWRITTEN
+    checkpoint = None
+
+    def train(self, epoch):
+        if self.checkpoint:
+            self.model.load_state_dict(self.checkpoint)
+        super().train(epoch)
+        self.checkpoint = copy.deepcopy(self.model.state_dict())
+
+
+if __name__ == "__main__":
+    PATTERNS[sys.argv[1]](int(Path(os.environ["P2PFL_DATA"], "site").read_text())).join()
