@@ -19,6 +19,7 @@ from appliance.sdk.views.models import LineageEntry
 
 BEST_MARK = "*"
 _COMMON_METRICS = (ACCURACY, MetricSpec(name="f1", better="higher"), MetricSpec(name="auroc", better="higher"))
+_MAX_NAMED_COLUMNS = 12
 _NOTE_INDENT = " " * 9
 _DIGEST_DIGITS = 8
 
@@ -51,7 +52,9 @@ def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: V
     if any(entry.margins for entry in lineage):
         yield MARGIN_NOTE
     if omitted:
-        headings = ", ".join(column.heading for column in omitted)
+        headings = ", ".join(column.heading for column in omitted[:_MAX_NAMED_COLUMNS])
+        if len(omitted) > _MAX_NAMED_COLUMNS:
+            headings += f", and {len(omitted) - _MAX_NAMED_COLUMNS} more"
         yield from textwrap.wrap(f"A wider terminal also shows: {headings}.", width=80)
 
 

@@ -124,6 +124,12 @@ def test_nan_after_valid_scores_counts_as_a_diverged_model(tmp_path):
     assert study.metrics.loss == pytest.approx(MAX_LOSS)
 
 
+def test_surplus_array_is_named_and_ends_no_study(tmp_path, notices):
+    study = OneSiteStudy(tmp_path, [1])
+    run_loop(study, lambda: {"loss": 1.0, "map_per_class": torch.ones(3)})
+    assert (list(study.models), notices) == ([0, 1], {"not-numbers"})
+
+
 def test_nan_in_the_first_scores_is_an_error():
     def evaluate():
         return {"logits": INPUTS[:, 0] * torch.nan, "targets": TARGETS}
