@@ -1,7 +1,8 @@
 """Looks at sampled weights around a round's first steps, for a return to the site's own earlier weights."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import NoReturn
 
 import numpy as np
 from torch import nn
@@ -23,12 +24,15 @@ _MAX_LOOKS = 300
 class FirstSteps:
     """The step of an optimizer that has no copy of the weights is beyond suspicion, whatever its length and direction.
 
-    Attributes:
-        culprit: what has overwritten the global model; empty if nothing has.
+    Args:
+        fail: is called with what has overwritten the global model, at once, because an epoch may take hours.
     """
 
-    def __init__(self, start: RoundStart, copies: WeightCopies, earlier_step_length: float) -> None:
-        self.culprit = ""
+    def __init__(
+        self, start: RoundStart, copies: WeightCopies, earlier_step_length: float, fail: Callable[[str], NoReturn]
+    ) -> None:
+        self._fail = fail
+        self._culprit = ""
         self._tensors = start.tensors
         self._count = start.count
         self._copies = copies
@@ -71,6 +75,8 @@ class FirstSteps:
 
     def on_pause(self, *, is_after_step: bool) -> None:
         """After an epoch, the change since the last look may be that of many steps, unless an optimizer showed them."""
+        if self._culprit:  # the script has caught the error
+            self._fail(self._culprit)
         if is_after_step or self._has_stepped:
             self._look_between_steps()
 
@@ -103,7 +109,7 @@ class FirstSteps:
 
     @property
     def _is_over(self) -> bool:
-        return bool(self.culprit) or len(self._lengths) >= _MAX_MOVES or self._looks >= _MAX_LOOKS
+        return bool(self._culprit) or len(self._lengths) >= _MAX_MOVES or self._looks >= _MAX_LOOKS
 
     def _look_between_steps(self) -> None:
         before = self._latest
@@ -157,7 +163,8 @@ class FirstSteps:
         return move if move.any() else None
 
     def _blame(self, culprit: str) -> None:
-        self.culprit = self.culprit or culprit
+        self._culprit = culprit
+        self._fail(culprit)
 
 
 def _describe(holder: object) -> str:

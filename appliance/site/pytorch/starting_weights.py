@@ -3,7 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -81,7 +81,7 @@ class StartingWeights:
         earlier = [each for each in candidates if each and list(map(len, each)) == list(map(len, base))]
         start = RoundStart(tensors=tensors, count=self._count, base=base, earlier=earlier)
         copies = WeightCopies(start, self._keep, is_refreshed=self._after_load is not None)
-        self._watch = FirstSteps(start, copies, self._kept["step_length"])
+        self._watch = FirstSteps(start, copies, self._kept["step_length"], self._fail)
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -98,12 +98,10 @@ class StartingWeights:
 
     def verify(self, *, is_after_step: bool) -> None:
         """Call it after each epoch or step. Raises OperatorError."""
-        if self._watch is None:
-            return
-        self._watch.on_pause(is_after_step=is_after_step)
-        if not self._watch.culprit:
-            return
+        if self._watch is not None:
+            self._watch.on_pause(is_after_step=is_after_step)
 
+    def _fail(self, culprit: str) -> NoReturn:
         remedy = (
             "pass federate a function as after_load=, which copies the model's weights into that copy. With master "
             "weights, that is master.copy_(parameter) for each parameter"
@@ -111,7 +109,7 @@ class StartingWeights:
         if self._after_load is not None:
             remedy = "let after_load copy the model's weights into every such copy, in place"
         raise OperatorError(
-            f"training did not continue from the global model: {self._watch.culprit}. That copy still has this "
+            f"training did not continue from the global model: {culprit}. That copy still has this "
             "site's earlier weights, so the site would train alone",
             kind=GLOBAL_MODEL_OVERWRITTEN,
             remedy=remedy,
