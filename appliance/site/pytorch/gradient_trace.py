@@ -8,6 +8,10 @@ import torch
 from torch import Tensor
 
 
+class TraceHook(functools.partial[None]):
+    """The hook of a ``GradientTrace``, which ``train_private`` can tell from a script's. A private study has none."""
+
+
 class GradientTrace:
     """Examines the gradient of one parameter only, because each look at a value waits for the GPU.
 
@@ -33,7 +37,7 @@ class GradientTrace:
         with contextlib.ExitStack() as hooks:
             for parameter in self.parameters:
                 if parameter.requires_grad:
-                    on_gradient = functools.partial(uncompiled, parameter)
+                    on_gradient = TraceHook(uncompiled, parameter)
                     hooks.enter_context(parameter.register_hook(on_gradient))  # type: ignore[no-untyped-call]
             yield
 

@@ -21,6 +21,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 from appliance.common.errors import OperatorError
 from appliance.common.private_process import stepped_optimizers
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
+from appliance.site.pytorch.gradient_trace import TraceHook
 
 _CLASS_WEIGHTS = ("weight", "pos_weight")
 _WEIGHTED_LOSS = re.compile(r"cross_entropy|nll_loss|margin_loss|(CrossEntropy|NLL|BCE|BCEWithLogits|Margin)Loss")
@@ -50,7 +51,9 @@ def check_model(model: nn.Module) -> None:
                 "the first sample would initialize it",
                 "call the model once on zeros, and never on real rows, before the loop",
             )
-        if tensor._backward_hooks or tensor._post_accumulate_grad_hooks:
+        hooks = (tensor._backward_hooks or {}).values()
+        has_script_hook = not all(isinstance(hook, TraceHook) for hook in hooks)
+        if has_script_hook or tensor._post_accumulate_grad_hooks:
             raise _refuse_hook(f"the gradient hook of {name}")
     require_frozen_batch_norm(model)
 
