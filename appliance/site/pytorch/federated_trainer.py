@@ -14,6 +14,7 @@ from appliance.site.pytorch.hugging_face_callback import HuggingFaceHooks
 from appliance.site.pytorch.lightning_callback import LightningHooks
 from appliance.site.pytorch.membership import find_membership
 from appliance.site.pytorch.private_rules import refuse
+from appliance.site.pytorch.sharded_trainers import refuse_sharding
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
 
 LOWEST_VERSIONS = {"lightning": "2.1", "pytorch_lightning": "2.1", "transformers": "4.49"}
@@ -73,7 +74,7 @@ def federate_trainer(
 
     Raises:
         OperatorError: ``trainer`` is no such trainer, or its library is too old. A study with differential privacy is
-            an error too, because a trainer adds no noise.
+            an error too, because a trainer adds no noise. So are DeepSpeed and FSDP in a study.
     """
     packages = {base.__module__.partition(".")[0] for base in type(trainer).__mro__ if base.__name__ == "Trainer"}
     library = next((name for name in LOWEST_VERSIONS if name in packages), None)
@@ -89,6 +90,7 @@ def federate_trainer(
     if membership is None:
         return
     _require_version(library)
+    refuse_sharding(trainer, library)
 
     arguments = ScriptArguments(
         train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same, after_load=after_load
