@@ -161,10 +161,13 @@ class ScriptModule:
         weights = decode_empty_ranges(weights, self.ranges)
         quantized = find_quantized_keys(self._module)
         entries = {}
-        for key in self._module.state_dict(keep_vars=True):
+        for key, own in self._module.state_dict(keep_vars=True).items():
             name = key.replace(_COMPILED_PART, "")
-            if name in weights and key not in self._local_keys and key not in quantized:
-                entries[key] = weights[name]
+            if name not in weights or key in self._local_keys or key in quantized:
+                continue
+            entries[key] = weights[name]
+            if own.dim() == 0:  # a histogram observer keeps the very tensor, which is a view on the CPU
+                entries[key] = weights[name].to(own.device, copy=True)
         load_entries(self._module, entries, unloadable=quantized)
 
     def adapter_metadata(self) -> dict[str, str]:

@@ -156,6 +156,7 @@ HONEST = {
     "counter in the extra state": lambda: WithExtraState("steps"),
     "spectral norm": lambda: parametrizations.spectral_norm(nn.Linear(4, 4)),
     "TorchScript": lambda: torch.jit.script(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))),
+    "histogram observer": lambda: nn.Sequential(nn.Linear(4, 4), torch.ao.quantization.HistogramObserver(bins=8)),
     "batch norm": lambda: nn.BatchNorm1d(4),
 }
 
