@@ -6,6 +6,7 @@
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, about an hour
 # make test-selinux   the packages in an emulated guest with SELinux enforcing; as root, about an hour
 # make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
+# make test-deepspeed   the recipe for DeepSpeed, on the CPU
 # make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
 # make test-dependencies   the lowest and the newest allowed Python and libraries, and pip's choice of wheels; needs micromamba
 # make test-trainers   the part of it for Lightning, transformers and PEFT, with the PyTorch of .venv
@@ -57,6 +58,7 @@ TRAINER_TESTS := $(addprefix tests/unit/site/test_,federated_adapter.py federate
 	tests/unit/site/test_federated_scores.py
 # These have no wheels, but are pure Python.
 SOURCE_ONLY := autograd-gamma sdnotify
+DEEPSPEED := 0.20.4
 FLOWER_OLDEST := 1.23.0
 FLOWER_NEWEST := 1.42.0
 # For the apps in the style of Flower's quickstarts. datasets needs an older huggingface_hub than the transformers of .venv allows.
@@ -73,7 +75,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo docs generate lint lint-quick lint-workflow nightly lock check-wheels rpm repo clean
 .PHONY: setup setup-ci setup-debian setup-flower setup-fuzz setup-guests setup-history setup-system
 .PHONY: test test-slow test-system-smoke test-system test-selinux test-gpu test-flower test-dependencies test-release
-.PHONY: test-trainers test-trainers-lowest test-trainers-newest
+.PHONY: test-deepspeed test-trainers test-trainers-lowest test-trainers-newest
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -185,9 +187,19 @@ test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(
 test-gpu: $(READY)
 	$(call pytest,gpu) $(TWO_WORKERS) -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
+# Other libraries change their behavior if they find DeepSpeed, so it has its own environment, which finds the rest in .venv.
+$(PYTHONS)/deepspeed/.ready: Makefile | $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages)')" >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	$(@D)/bin/python -m pip install --quiet --prefer-binary --no-compile --no-warn-conflicts deepspeed==$(DEEPSPEED)
+	@touch $@
+
+test-deepspeed: $(PYTHONS)/deepspeed/.ready
+	$(<D)/bin/python -m pytest --junitxml build/reports/deepspeed.xml -m release tests/unit/site/test_gpu_recipes.py
+
 test-release: export CI := true
 test-release:
-	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-slow test-gpu test-dependencies test-system test-selinux
+	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-slow test-gpu test-deepspeed test-dependencies test-system test-selinux
 
 # flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
 setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready

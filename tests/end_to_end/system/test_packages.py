@@ -9,7 +9,7 @@ import pytest
 from tests.end_to_end.system.cluster import Cluster, report, train_single_node
 from tests.end_to_end.system.control import TOOLS
 from tests.end_to_end.system.guests import CACHE, Guest, Lab, sh
-from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, URL, VERSIONS
+from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, ROOT, URL, VERSIONS
 
 INSTALL = "dnf install --assumeyes --quiet --setopt=install_weak_deps=False"
 VALIDATE = """\
@@ -122,6 +122,20 @@ def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
     refused = bare.run("p2pfl-node simulate /root/made/node0/study.toml 2>&1 || true")
     assert "dnf install p2pfl-trainer" in refused, refused
     report(f"p2pfl-node-core alone trains with {OWN_PYTHON}")
+
+
+def test_recipes_for_gpus_run_in_the_sandbox_on_the_cpu(bare: Guest) -> None:
+    """The site's own Python has only PyTorch, so the recipes with further libraries are left out."""
+    bare.run(f"{INSTALL} p2pfl-node-core")
+    bare.run(f"echo P2PFL_PYTHON={OWN_PYTHON} >>/etc/sysconfig/p2pfl-trainer")
+    train_single_node(bare, "--task ann")
+    for name in ("verify-on-gpu", "recipes.py"):
+        bare.run(f"cat >/root/{name} <<'END'\n{(ROOT / 'tests/gpu' / name).read_text()}END")
+
+    output = bare.run("bash /root/verify-on-gpu --device cpu amp master-weights")
+    assert output.split() == ["ok", "amp", "ok", "master-weights"], output
+    assert "FAILED" in bare.run("! bash /root/verify-on-gpu amp")
+    report("verify-on-gpu passes on the CPU if it is told so, and otherwise fails without a GPU")
 
 
 def test_switch_to_python_3_12_loses_no_added_library_and_trains(bare: Guest) -> None:
