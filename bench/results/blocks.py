@@ -456,6 +456,10 @@ BLOCKS: Mapping[str, str] = {
         "A private epoch of a small CNN takes {private_epoch[script ratio]:.2f} times the CPU time of Opacus in a "
         "script, and {private_epoch[task ratio]:.2f} times in a task."
     ),
+    "verification": (
+        "[The checks of `federate`](training-programs.md#verified-facts) add {verification[resnet18 percent]:.1f} % "
+        "to the CPU time of a round of ResNet-18 on 1,024 images of 32 by 32 pixels."
+    ),
     "private_images": (
         "With `--epsilon 8`, [the study of steel](#images) trains only its last layer. Its test accuracy is "
         "{private_images[frozen-federated-private mean]:.1f} % in one run."

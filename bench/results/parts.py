@@ -237,6 +237,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
         "python -m bench.label_skew frozen-federated-private --seeds 0", _mean_and_range, opt_in=True
     ),
     "private_epoch": Benchmark("python -m bench.private_epoch", _by_case),
+    "verification": Benchmark("python -m bench.verification_cost", _by_case),
     "private_tables": Benchmark("python -m bench.private_tables DATA --runs 1", dict, opt_in=True),
     "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 1 --out OUT", _peers, opt_in=True),
 }

@@ -103,7 +103,11 @@ def _print_traceback(error: BaseException, code: str) -> None:
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
-    text = "".join(traceback.format_exception(type(error), error, frames))
+    report = traceback.TracebackException(type(error), error, frames)
+    if isinstance(error, OperatorError):  # it names its cause, so only the script's own frames help
+        while len(report.stack) > 1 and not report.stack[-1].filename.startswith(code):
+            report.stack.pop()
+    text = "".join(report.format())
     sys.stderr.write(text.replace(f"{code}/", ""))
 
 

@@ -37,7 +37,7 @@ def run_fedavg(pattern):
 def _load_and_evaluate(site, weights):
     state = site.model.state_dict()
     rounded = {name: each if state[name].is_floating_point() else each.round() for name, each in weights.items()}
-    site.model.load_state_dict(rounded)
+    site.model.load_state_dict(rounded, strict=False)
     if site.after_load:
         site.after_load()
 
@@ -48,4 +48,5 @@ def _load_and_evaluate(site, weights):
 
 
 def _weights(site):
-    return {name: each.float().clone() for name, each in site.model.state_dict().items()}
+    state = site.model.state_dict()
+    return {name: each.float().clone() for name, each in state.items() if not name.endswith("_extra_state")}

@@ -62,7 +62,7 @@ def test_pattern_gives_fedavg_or_stops_with_its_cause(
             pattern(0).join(**study.arguments)
         assert caught.value.kind == pattern.cause
         assert caught.value.remedy
-        assert pattern.needs_trial or max(study.models) == 1, "the site has sent a wrong result"
+        assert pattern.needs_trial or max(study.models) <= 1, "the site has sent a wrong result"
         return
 
     with study.running():

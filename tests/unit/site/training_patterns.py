@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.nn.utils import prune
 from torch.nn.utils.fusion import fuse_linear_bn_eval
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
@@ -18,6 +19,8 @@ ROUNDS = 4
 SAMPLES = (96, 160)
 OTHER_MODEL = "other-model-evaluated"
 OVERWRITTEN = "global-model-overwritten"
+NO_STEP = "no-step"
+UNSHARED = "unshared-state"
 
 PATTERNS = {}
 
@@ -401,6 +404,130 @@ class OwnCheckpointInEachEpoch(Plain):
             self.model.load_state_dict(self.checkpoint)
         super().train(epoch)
         self.checkpoint = copy.deepcopy(self.model.state_dict())
+
+
+# Whether training takes place
+
+
+class AccumulatedGradients(Plain):
+    """The first site's first round has no step."""
+
+    def create_optimizer(self):
+        self.count = {"batches": 0}
+        self.keep.append(self.count)
+        return super().create_optimizer()
+
+    def train(self, epoch):
+        for batch in torch.arange(len(self.labels)).split(self.batch_size):
+            self.loss(self.model, batch).backward()
+            self.count["batches"] += 1
+            if self.count["batches"] % 8 == 0:
+                self.optimizer.step()
+                self.optimizer.zero_grad()
+
+
+class Converged(Plain):
+    dtype = torch.bfloat16
+
+    def create_optimizer(self):
+        return torch.optim.SGD(self.model.parameters(), lr=1e-9)
+
+
+class SkippedSteps(Plain):
+    cause = NO_STEP
+
+    def train(self, epoch):
+        scaler = torch.amp.GradScaler("cpu")
+        for batch in torch.arange(len(self.labels)).split(self.batch_size):
+            self.model.zero_grad()
+            scaler.scale(self.loss(self.model, batch) * torch.inf).backward()
+            scaler.step(self.optimizer)
+            scaler.update()
+
+
+class LessThanOneBatch(Plain):
+    cause = NO_STEP
+
+    def train(self, epoch):
+        for batch in torch.utils.data.DataLoader(range(len(self.labels)), batch_size=128, drop_last=True):
+            self.loss(self.model, batch).backward()
+            self.step()
+
+
+# What else training changes
+
+
+class Rotation(nn.Module):
+    """Has a table that grows with its input, as rotary embeddings do."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("table", torch.ones(0, 1), persistent=False)
+
+    def forward(self, rows):
+        if len(rows) > len(self.table):
+            self.table = torch.arange(len(rows)).div(99).cos()[:, None]
+        return rows * self.table[: len(rows)]
+
+
+class Cache(Plain):
+    def build(self):
+        return nn.Sequential(Rotation(), *super().build())
+
+
+class Generated(Plain):
+    """Validates without a call of the model itself, as ``generate`` does."""
+
+    def validate(self):
+        return self.loss(lambda rows: self.model[2](self.model[1](self.model[0](rows))))
+
+
+class LowestLoss(Plain):
+    cause = UNSHARED
+
+    def build(self):
+        model = super().build()
+        model.register_buffer("lowest", torch.tensor(torch.inf))
+        return model
+
+    def step(self):
+        super().step()
+        self.model.lowest.clamp_(max=self.loss(self.model).item())
+
+
+class Centering(nn.Module):
+    center = 0.0
+
+    def forward(self, rows):
+        if self.training:
+            self.center = 0.9 * self.center + 0.1 * rows.mean().item()
+        return rows - self.center
+
+    def get_extra_state(self):
+        return {"center": self.center}
+
+    def set_extra_state(self, state):
+        self.center = state["center"]
+
+
+class ExtraState(Plain):
+    cause = UNSHARED
+
+    def build(self):
+        return nn.Sequential(Centering(), *super().build())
+
+
+class OwnMask(Plain):
+    cause = "averaged-mask"
+
+    def build(self):
+        model = super().build()
+        prune.identity(model[0], "weight")
+        return model
+
+    def train(self, epoch):
+        super().train(epoch)
+        prune.l1_unstructured(self.model[0], "weight", 0.3)
 
 
 if __name__ == "__main__":
