@@ -28,7 +28,9 @@ def compute_checksum(tensor: Tensor) -> Checksum:
     total = 0
     for values in plain_tensors(tensor):
         bits = values.view(_INTEGERS_BY_SIZE[values.element_size()])
-        total += int(sum(part.sum() for part in split_tensor(bits)))
+        # A sum of 32 bits may wrap around, and saves the conversion to 64, which takes most of the time.
+        dtype = torch.int32 if bits.dtype == torch.int32 else torch.int64
+        total += int(sum(part.sum(dtype=dtype) for part in split_tensor(bits)))
     return Checksum(shape=tuple(tensor.shape), dtype=tensor.dtype, total=total)
 
 
