@@ -121,7 +121,9 @@ class QLora(Recipe):
         return peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=["0"], modules_to_save=["2"]))
 
     def build_frozen_layer(self):
-        return import_module("bitsandbytes").nn.Linear4bit(WIDTH, WIDTH, quant_type="nf4", compute_dtype=self.dtype)
+        layer = import_module("bitsandbytes").nn.Linear4bit(WIDTH, WIDTH, quant_type="nf4", compute_dtype=self.dtype)
+        layer.support_avx512bf16_for_cpu = False  # that kernel rounds the scales at each evaluation
+        return layer
 
     def mark_quantized(self, base):
         base.is_loaded_in_4bit = True  # as transformers tells PEFT

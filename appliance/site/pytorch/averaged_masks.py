@@ -15,14 +15,15 @@ _ROUNDING = 1e-3
 
 
 def is_mask(tensor: Tensor) -> bool:
-    """Return whether a tensor has only 0, 1 and -1, and at least two of them. A flag or a counter has one value."""
+    """Return whether a tensor consists of 0 and 1, or of -1 and 1. A flag or a counter has only one of them."""
     if tensor.numel() < 2 or tensor.is_complex():
         return False
 
     values = tensor.detach().float()
-    if bool(values.min() == values.max()):
+    low = float(values.min())
+    if low not in (0, -1) or values.max() != 1:
         return False
-    return values.equal(values.sign())
+    return bool(((values == low) | (values == 1)).all())
 
 
 class MaskCheck:

@@ -5,7 +5,7 @@ training changes its values in two rounds, and ``evaluate`` then reads it withou
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -117,12 +117,36 @@ class LearnedBufferCheck:
 
     def _find_places(self) -> dict[str, _Place]:
         places = {}
-        for prefix, layer in self._module.layers().items():
-            for attribute in layer._non_persistent_buffers_set:
-                name = prefix + attribute
-                if name not in self._caches and not self._module.is_local(name):
-                    places[name] = _Place(layer, attribute)
+        for name, place in _find_non_persistent(self._module).items():
+            if name not in self._caches and not self._module.is_local(name):
+                places[name] = place
         return places
+
+
+class LocalBuffers:
+    """The buffers of ``local`` that are not persistent, as an object to keep. A cache that has grown is built again."""
+
+    def __init__(self, module: ScriptModule) -> None:
+        self._places = {name: place for name, place in _find_non_persistent(module).items() if module.is_local(name)}
+
+    def state_dict(self) -> dict[str, Tensor]:
+        buffers = {name: place.read() for name, place in self._places.items()}
+        return {name: each for name, each in buffers.items() if each is not None and each.layout is torch.strided}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        for name, present in self.state_dict().items():
+            saved = state.get(name)
+            if saved is not None and saved.shape == present.shape:
+                layer, attribute = self._places[name]
+                layer._buffers[attribute] = saved.to(present.device)
+
+
+def _find_non_persistent(module: ScriptModule) -> dict[str, _Place]:
+    places = {}
+    for prefix, layer in module.layers().items():
+        for attribute in sorted(layer._non_persistent_buffers_set):
+            places[prefix + attribute] = _Place(layer, attribute)
+    return places
 
 
 @contextlib.contextmanager

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.averaged_masks import MaskCheck
 from appliance.site.pytorch.extra_state import ExtraState
-from appliance.site.pytorch.learned_buffers import LearnedBufferCheck
+from appliance.site.pytorch.learned_buffers import LearnedBufferCheck, LocalBuffers
 from appliance.site.pytorch.script_module import UNSHARED_STATE, ScriptModule
 from appliance.site.pytorch.tensor_checksums import Checksum, compute_checksum
 from appliance.site.work import Work
@@ -34,7 +34,7 @@ class StateChecks:
         self._masks = MaskCheck(module)
         self._extra_state = ExtraState(module)
         self._learned_buffers = LearnedBufferCheck(module)
-        self.kept = {"masks": self._masks, "extra state": self._extra_state}
+        self.kept = {"masks": self._masks, "extra state": self._extra_state, "buffers": LocalBuffers(module)}
 
     def before_training(self) -> None:
         tensors = self._module.tensors()  # on a CPU, bitsandbytes thereby undoes its packing for inference
@@ -88,7 +88,13 @@ class StateChecks:
                 )
 
     def _sum_frozen(self, tensors: dict[str, Tensor]) -> dict[str, Checksum]:
-        return {name: compute_checksum(tensors[name]) for name in self._module.frozen if name in tensors}
+        """Leave out what a quantized layer adds to the state dict. On a CPU, bitsandbytes rounds its scales again."""
+        registered = {id(tensor) for tensor in [*self._module.root.parameters(), *self._module.root.buffers()]}
+        sums = {}
+        for name in self._module.frozen:
+            if id(tensors.get(name)) in registered:
+                sums[name] = compute_checksum(tensors[name])
+        return sums
 
     def _require_frozen_unchanged(self, tensors: dict[str, Tensor]) -> None:
         for name, checksum in self._sum_frozen(tensors).items():

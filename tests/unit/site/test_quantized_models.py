@@ -95,9 +95,15 @@ def test_trained_bias_of_a_quantized_layer_is_loaded_and_nothing_else_is_exchang
     assert len(module.find_copies([copy.deepcopy(model)])) == 1
 
 
-def test_change_of_a_quantized_weight_stops_the_site():
+def test_change_of_a_quantized_weight_stops_the_site_but_packing_it_does_not():
     model = build("4 bits")
     checks = StateChecks(ScriptModule(model))
+    checks.before_training()
+    weight = model[0].weight
+    pack = import_module("bitsandbytes.functional")._convert_weight_packed_for_cpu  # as an evaluation with AVX-512 does
+    weight.data, _ = pack(weight.data, weight.quant_state)
+    checks.after_training()
+
     checks.before_training()
     model[0].weight.data.zero_()
     with pytest.raises(OperatorError) as caught:
@@ -123,6 +129,8 @@ def test_trainer_trains_a_quantized_language_model_whose_adapter_exports(tmp_pat
     def load_base():
         quantization = transformers.BitsAndBytesConfig(**{option: True}, bnb_4bit_use_double_quant=True)
         base = transformers.AutoModelForCausalLM.from_pretrained("base", quantization_config=quantization)
+        for layer in base.modules():
+            layer.support_avx512bf16_for_cpu = False  # that kernel rounds the scales at each evaluation
         return peft.prepare_model_for_kbit_training(base, use_gradient_checkpointing=False)
 
     model = peft.get_peft_model(load_base(), peft.LoraConfig(task_type="CAUSAL_LM", r=4, target_modules="all-linear"))

@@ -192,6 +192,24 @@ def test_unshared_state_stops_the_site_unless_it_is_local_and_then_survives_a_re
     assert repr(restarted.state_dict()) == repr(whole.state_dict())
 
 
+def test_local_buffer_that_is_not_persistent_survives_a_restart(tmp_path_factory):
+    def build():
+        return Layer(torch.zeros(4), track_mean, persistent=False)
+
+    whole, _ = run(tmp_path_factory.mktemp("a"), build, local=["state"])
+    restarted, _ = run(tmp_path_factory.mktemp("b"), build, local=["state"], fatal_epoch=2)
+    assert restarted.state.equal(whole.state)
+
+
+def test_frozen_parameter_that_is_doubled_stops_the_site(tmp_path):
+    def build():
+        layer = nn.Linear(4, 512)
+        layer.bias.requires_grad_(False)
+        return layer
+
+    assert stops(tmp_path, build, after_step=lambda model, _: model.bias.mul_(2)).kind == UNSHARED_STATE
+
+
 def test_counter_in_the_extra_state_survives_a_restart(tmp_path):
     model, _ = run(tmp_path, lambda: WithExtraState("steps"), fatal_epoch=2)
     assert model.extra["steps"] == 3
