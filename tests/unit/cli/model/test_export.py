@@ -32,6 +32,7 @@ from appliance.sdk.node import Node
 from appliance.site.own_model import BASE_KEY
 from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.script_module import ScriptModule
+from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.study_file import read_initial_model
 from appliance.trainer.export.onnx_model import _open_session
 from appliance.trainer.export.synthetic_task import create_synthetic_task
@@ -362,6 +363,17 @@ async def test_onnx_for_boosted_trees_names_other_formats(site):
     options = {"label": "y", "numbers": ["a"], "model": "trees"}
     site.commit(TaskSettings("tabular", options=options), serialize_arrays({"splits": np.float32([0])}), "fedavg")
     assert "--format lightgbm" in _error_message(await site.invoke("--format", "onnx"))
+
+
+async def test_range_that_a_script_has_left_empty_is_exported_with_its_infinities(site):
+    values = {"empty.min": 0, "empty.max": 0, "set.min": 0, "set.max": 3}
+    arrays = {name: np.array(value, np.float32) for name, value in values.items()}
+    script = ScriptMetadata(ranges=(("empty.min", "empty.max"), ("set.min", "set.max")))
+    site.commit(TaskSettings("script"), serialize_arrays(arrays, script.encode()), "fedavg")
+
+    await site.export()
+    exported = {name: tensor.item() for name, tensor in load_file(site.out).items()}
+    assert exported == values | {"empty.min": np.inf, "empty.max": -np.inf}
 
 
 def commit_trees(site, directions):
