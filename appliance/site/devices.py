@@ -4,10 +4,9 @@ A script may do without PyTorch, so this module uses it only if the script has i
 """
 
 import contextlib
-import functools
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,6 @@ DEVICE_VARIABLE = "P2PFL_TRAINER_DEVICE"
 """The site's ``trainer.device``. A script that the operator starts has none."""
 _MAX_TEXT_LENGTH = 250
 _AUTO_REMEDY = 'To allow the CPU, set trainer.device = "auto"'
-
-_step_listeners: set[Callable[[Any], None]] = set()
 
 
 class DeviceWatch:
@@ -101,35 +98,6 @@ class DeviceWatch:
             if parameter.device.type not in ("cpu", "meta"):
                 self._gpus.add(parameter.device)
         self._gpus.update(_find_gpus_with_memory())
-
-
-@contextlib.contextmanager
-def observing_steps(listener: Callable[[Any], None]) -> Iterator[None]:
-    """Call ``listener`` with the optimizer after each step that is not compiled."""
-    if "torch.optim.optimizer" in sys.modules:
-        _register_step_hook()
-    _step_listeners.add(listener)
-    try:
-        yield
-    finally:
-        _step_listeners.discard(listener)
-
-
-@functools.cache
-def _register_step_hook() -> None:
-    """Register one hook, and never remove it, because ``torch.compile`` compiles again if the hooks change."""
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_on_step)
-
-
-def _on_step(optimizer: Any, *_: object) -> None:
-    compiler = sys.modules["torch"].compiler
-    if not compiler.is_compiling():
-        compiler.disable(_notify_step_listeners)(optimizer)  # after a graph break, it would try to compile each call
-
-
-def _notify_step_listeners(optimizer: Any) -> None:
-    for listener in _step_listeners.copy():
-        listener(optimizer)
 
 
 def explain_missing_cuda() -> str:

@@ -14,11 +14,12 @@ from appliance.common.zero_copy import hash_buffer
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.protocol.settings import FLOWER_TASK
 from appliance.site.connection import RETRY_S, Connection, Ending, ProblemKind, RoundOverError
-from appliance.site.devices import DeviceWatch, observing_steps
+from appliance.site.devices import DeviceWatch
 from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
 from appliance.site.payloads import EncodedWeights
 from appliance.site.program_model import ProgramModel
+from appliance.site.step_listeners import listening_to_steps
 from appliance.site.work import Result, Work, send_result
 from appliance.system.steps import StepReporter
 
@@ -214,7 +215,7 @@ class WorkLoop:
         thread = threading.Thread(target=self._send_heartbeats, args=(work, done), name="p2pfl-heartbeat", daemon=True)
         thread.start()
         try:
-            with observing_steps(work.on_step):
+            with listening_to_steps(work.on_step):
                 yield
         finally:
             done.set()

@@ -10,9 +10,9 @@ from torch.optim import Optimizer
 
 from appliance.site.pytorch import weight_moves
 from appliance.site.pytorch.module_calls import listening_to_calls
-from appliance.site.pytorch.optimizer_state import listening_to_steps
 from appliance.site.pytorch.weight_copies import RoundStart, WeightCopies
 from appliance.site.pytorch.weight_samples import Sample, take_samples
+from appliance.site.step_listeners import listening_to_steps
 from appliance.system.steps import has_compiled
 
 _MAX_MOVES = 13

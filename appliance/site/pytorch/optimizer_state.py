@@ -1,19 +1,14 @@
 """The state that an optimizer's own state dict lacks: parameters outside the model, and accumulated gradients."""
 
 import contextlib
-import functools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-StepListener = Callable[[Optimizer], None]
-
-_listeners_before: set[StepListener] = set()
-_listeners_after: set[StepListener] = set()
+from appliance.site.step_listeners import listening_to_steps
 
 
 def find_outside_parameters(keep: Sequence[Any], inside: Iterable[Tensor]) -> list[Tensor]:
@@ -21,7 +16,7 @@ def find_outside_parameters(keep: Sequence[Any], inside: Iterable[Tensor]) -> li
     known = {id(parameter) for parameter in inside}
     outside = {}
     for each in keep:
-        for parameter in _parameters_of(each):
+        for parameter in parameters_of(each):
             if parameter.requires_grad and id(parameter) not in known:
                 outside[id(parameter)] = parameter
     return list(outside.values())
@@ -77,41 +72,10 @@ class PendingGradients:
                 return
 
 
-@contextlib.contextmanager
-def listening_to_steps(listener: StepListener, *, is_before: bool = False) -> Iterator[None]:
-    """Call ``listener`` after each step of any optimizer in the block, or before it."""
-    _register_step_hooks()
-    listeners = _listeners_before if is_before else _listeners_after
-    listeners.add(listener)
-    try:
-        yield
-    finally:
-        listeners.discard(listener)
-
-
-@functools.cache
-def _register_step_hooks() -> None:
-    """Register the hooks once, and never remove them.
-
-    The garbage collector may close an abandoned loop during a step, and PyTorch fails if its hooks change then.
-    """
-    register_optimizer_step_pre_hook(_create_hook(_listeners_before))
-    register_optimizer_step_post_hook(_create_hook(_listeners_after))
-
-
-def _create_hook(listeners: set[StepListener]) -> Any:
-    def notify(optimizer: Optimizer, *_: Any) -> None:
-        for listener in listeners.copy():
-            listener(optimizer)
-
-    # Traced listeners would make ``torch.compile`` compile the step again whenever their state changes.
-    return torch.compiler.disable(notify)  # type: ignore[no-untyped-call]  # PyTorch has no annotation
-
-
 def _is_unchanged(parameter: Tensor, gradient: Tensor, version: int) -> bool:
     return parameter.grad is None or (parameter.grad is gradient and gradient._version == version)
 
 
-def _parameters_of(optimizer: object) -> Iterator[Tensor]:
+def parameters_of(optimizer: object) -> Iterator[Tensor]:
     for group in getattr(optimizer, "param_groups", ()):
         yield from group["params"]

@@ -13,8 +13,9 @@ from appliance.common.errors import NoStepError
 from appliance.site.pytorch.gradient_scalers import GradientScalers
 from appliance.site.pytorch.gradient_trace import GradientTrace, has_values
 from appliance.site.pytorch.kept_state import KeptStateStore
-from appliance.site.pytorch.optimizer_state import PendingGradients, listening_to_steps
+from appliance.site.pytorch.optimizer_state import PendingGradients, parameters_of
 from appliance.site.pytorch.tensor_checksums import Checksum, compute_checksum, plain_tensors
+from appliance.site.step_listeners import listening_to_steps
 
 _skipped = functools.partial(
     NoStepError,
@@ -150,7 +151,7 @@ class StepWatch:
             self._has_skipped = True
             return
 
-        own = [parameter for parameter in _parameters_of(optimizer) if id(parameter) in self._own_ids]
+        own = [parameter for parameter in parameters_of(optimizer) if id(parameter) in self._own_ids]
         if any(self._trace.has_reached(parameter) or has_values(parameter.grad) for parameter in own):
             self._has_stepped = True
             self._trace.stop()
@@ -168,7 +169,7 @@ class StepWatch:
             return False
 
         # The weights of a second network have no gradient. Some libraries free those of master weights in the step.
-        parameters = list(_parameters_of(optimizer))
+        parameters = list(parameters_of(optimizer))
         has_gradient = any(parameter.grad is not None for parameter in parameters)
         return has_gradient or not all(isinstance(parameter, nn.Parameter) for parameter in parameters)
 
@@ -178,7 +179,7 @@ class StepWatch:
             kind = type(candidate)  # ``isinstance`` would make a lazy proxy load its object
             if Optimizer not in kind.__mro__ or not getattr(kind.step, "hooked", False):
                 continue
-            if any(id(parameter) in self._own_ids for parameter in _parameters_of(candidate)):
+            if any(id(parameter) in self._own_ids for parameter in parameters_of(candidate)):
                 return True
         return False
 
@@ -186,11 +187,6 @@ class StepWatch:
         """Return also those that the script has frozen meanwhile, as it may for one part of each step."""
         parameters = self._model.parameters()
         return [each for each in parameters if each.requires_grad or id(each) in self._initially_trainable]
-
-
-def _parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
-    for group in getattr(optimizer, "param_groups", ()):
-        yield from group["params"]
 
 
 def _are_free_of_nan(buffers: Iterable[Tensor]) -> bool:

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from appliance.site.pytorch import weight_moves
+from appliance.site.pytorch.optimizer_state import parameters_of
 from appliance.site.pytorch.weight_samples import Sample, match_rounded, take_samples
 
 _MAX_DEPTH = 4
@@ -152,4 +153,4 @@ def _find_tensors(value: object, depth: int) -> Iterator[Tensor]:
 
 
 def _parameter_ids(optimizer: Optimizer) -> set[int]:
-    return {id(parameter) for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"]}
+    return set(map(id, parameters_of(optimizer)))
