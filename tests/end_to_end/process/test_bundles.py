@@ -185,7 +185,7 @@ def test_task_trains_and_exports_only_where_it_is_approved(cluster):
     start_and_approve(cluster, "task")
     cluster.run("study", "wait", "task")
     export = "model", "export", "latest", "--study", "task", "--force", "--out", "model"
-    [loaded] = (cluster["node2"].config.state / "trainer" / SCRATCH_DIR).glob("*/*/*.pid")
+    [loaded] = (cluster["node2"].config.state / "trainer" / SCRATCH_DIR).glob("*/*/*/*.pid")
     until(lambda: any((each / loaded.name).exists() for each in workspaces(cluster, "task", "node2")), "its output")
     assert os.path.exists(f"/proc/{loaded.stem}")
     cluster.run("study", "refuse", "task", node="node2")
