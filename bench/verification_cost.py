@@ -26,6 +26,7 @@ from appliance.site.pytorch.script_module import ScriptModule
 from appliance.site.pytorch.starting_weights import StartingWeights
 from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.step_watch import StepWatch
+from appliance.site.pytorch.weight_history import WeightHistory
 from bench.arguments import at_least
 
 STEPS = 32
@@ -42,6 +43,7 @@ class Script:
 
         keep = [self.optimizer]
         self.state_checks = StateChecks(self.module)
+        self.history = WeightHistory(self.module)
         self.start = StartingWeights(self.module, keep, None)
         self.steps = StepWatch(self.model, PendingGradients(self.module.parameters()), GradientScalers(keep))
 
@@ -72,7 +74,7 @@ class Script:
     @contextlib.contextmanager
     def checking_evaluation(self):
         self.start.begin_round()
-        weights = EvaluatedWeights(self.module, [self.optimizer], is_thorough=False)
+        weights = EvaluatedWeights(self.module, [self.optimizer], self.history, is_thorough=False)
         with self.state_checks.evaluating(None), weights.watching():
             yield
         weights.verify()
@@ -83,6 +85,7 @@ class Script:
         with self.steps.watching(), self.start.watching():
             yield
             self.start.verify(is_after_step=False)
+        self.history.remember_trained()
         self.state_checks.after_training()
         if failure := self.steps.find_failure():
             raise failure

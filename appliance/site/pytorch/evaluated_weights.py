@@ -4,23 +4,23 @@ import contextlib
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum, auto
 from functools import cached_property
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.module_calls import listening_to_calls
 from appliance.site.pytorch.notices import format_names
 from appliance.site.pytorch.script_module import ScriptModule
+from appliance.site.pytorch.weight_history import WeightHistory
 from appliance.site.pytorch.weight_samples import (
-    Sample,
     find_trained_weights,
     match_rounded,
     name_parameters,
-    take_samples,
-    values_per_tensor,
 )
 from appliance.system.steps import has_compiled
 
@@ -31,14 +31,19 @@ _AVERAGE_REMEDY = (
     "To validate and export a moving average, pass it inside the model, as in nn.ModuleDict({'network': network, "
     "'average': average})"
 )
-_SPOILING_FACTOR = -2.0
-_MIN_DIFFERING_SHARE = 0.25
-"""Clipping and a norm limit on embeddings change fewer of the weights."""
-_MIN_LARGE_CHANGES = 8
-"""That so many large changes keep their weights' signs is no accident."""
+_SPOILING_FACTOR = 2.0
 
 _Layout = tuple[tuple[str, tuple[int, ...]], ...]
 """The names and shapes of a module's parameters."""
+
+
+class _Verdict(Enum):
+    EQUAL = auto()
+    FROM_SITE = auto()
+    """The weights come from this site's earlier models, as those of a moving average do."""
+    UNKNOWN = auto()
+    """They may derive from the model's, as by quantization."""
+    UNREADABLE = auto()
 
 
 class EvaluatedWeights:
@@ -47,42 +52,47 @@ class EvaluatedWeights:
     Only the model, its layers and their copies count. An evaluation that shows none of them is not judged.
 
     Args:
-        is_thorough: whether to go on observing once the model's own weights have run.
+        is_thorough: whether to look at each call, and not only until the model's own weights have run.
     """
 
-    def __init__(self, module: ScriptModule, keep: Sequence[Any], *, is_thorough: bool) -> None:
+    def __init__(self, module: ScriptModule, keep: Sequence[Any], history: WeightHistory, *, is_thorough: bool) -> None:
         self._root = module.root
-        self._keep = keep
+        self._history = history
         self._is_thorough = is_thorough
+        self._expected = history.sample_model()
+        self._kept_ids = {id(each) for each in _find_modules(keep)} - self._own_paths.keys()
 
-        weights = find_trained_weights(module)
-        self._count = values_per_tensor(len(weights))
-        samples = take_samples(list(weights.values()), self._count)
-        self._expected = dict(zip(weights, samples, strict=True)) if samples else {}
-
-        self._has_run_own = False
-        self._other: nn.Module | None = None
-        """The first module that ran with other weights."""
+        self._own_names: set[str] = set()
+        """The weights that have run with the model's values."""
+        self._others: dict[int, tuple[nn.Module, set[str]]] = {}
+        """By its ID, each module that has run with the site's own values, and the weights that it stands for."""
+        self._has_unreadable_call = False
         self._ignored: dict[int, nn.Module] = {}
         """The modules are held, so that no new one gets the ID of an old one."""
 
     @property
+    def has_run_others(self) -> bool:
+        return bool(self._others)
+
+    @property
     def is_certain(self) -> bool:
         """Whether the model's own weights have run, and no others."""
-        return self._has_run_own and self._other is None
+        return bool(self._own_names) and not self._others
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         with listening_to_calls(self._on_call):
             yield
         self._ignored.clear()
+        self._history.remember_evaluated(self._expected)
 
     def verify(self) -> None:
-        """Raise OperatorError if only other weights have run."""
-        if self._other is None or self._has_run_own:
+        """Raise OperatorError if a part of the model has run only with the site's own weights."""
+        replaced = [module for module, names in self._others.values() if names.isdisjoint(self._own_names)]
+        if not replaced or self._has_unreadable_call:
             return
 
-        if id(self._other) in self._own_paths:
+        if id(replaced[0]) in self._own_paths:
             raise OperatorError(
                 "evaluate replaced the global weights before it ran the model, as a moving average or an optimizer's "
                 "eval() does, so its metrics describe another model",
@@ -91,15 +101,15 @@ class EvaluatedWeights:
                 f"{_AVERAGE_REMEDY}",
             )
         raise OperatorError(
-            f"evaluate ran a copy of the model ({type(self._other).__name__}) with other weights, such as this site's "
+            f"evaluate ran a copy of the model ({type(replaced[0]).__name__}) with other weights, such as this site's "
             "moving average, so its metrics don't describe the global model",
             kind=OTHER_MODEL_EVALUATED,
             remedy=f"evaluate the model that federate gets, or load its weights into the copy. {_AVERAGE_REMEDY}",
         )
 
     def _on_call(self, module: nn.Module) -> None:
-        is_decided = self._has_run_own and (self._other is not None or not self._is_thorough)
-        if is_decided or not self._expected or id(module) in self._ignored:
+        is_decided = bool(self._own_names) and not self._is_thorough and not self._kept_ids
+        if is_decided or self._expected is None or id(module) in self._ignored:
             return
 
         parameters = name_parameters(module)
@@ -110,11 +120,16 @@ class EvaluatedWeights:
 
         # A layer that training does not move would equal the global model's in any copy.
         self._ignored.update((id(layer), layer) for layer in module.modules() if layer is not module)
-        verdicts = [self._has_expected_values(list(parameters.values()), names) for names in originals]
-        if any(verdicts):
-            self._has_run_own = True
-        elif None not in verdicts and self._other is None and self._stands_for_model(module, originals):
-            self._other = module
+        verdicts = [self._judge(module, dict(zip(names, parameters.values(), strict=True))) for names in originals]
+        self._has_unreadable_call |= _Verdict.UNREADABLE in verdicts
+        for names, verdict in zip(originals, verdicts, strict=True):
+            if verdict is _Verdict.EQUAL:
+                self._own_names.update(names)
+
+        if _Verdict.EQUAL in verdicts and not self._is_thorough:
+            self._ignored[id(module)] = module
+        if _Verdict.EQUAL not in verdicts and _Verdict.FROM_SITE in verdicts:
+            self._others[id(module)] = module, {name for names in originals for name in names}
 
     def _find_originals(self, module: nn.Module, parameters: Mapping[str, Tensor]) -> list[list[str]]:
         """Return the names of the parameters of each part of the model that a module is, or may be a copy of."""
@@ -122,29 +137,29 @@ class EvaluatedWeights:
             originals = [[self._own_paths[id(module)] + name for name in parameters]]
         else:
             originals = self._names_by_layout.get(_layout(parameters), [])
-        return [names for names in originals if not self._expected.keys().isdisjoint(names)]
+        return [names for names in originals if not self._history.positions.keys().isdisjoint(names)]
 
-    def _has_expected_values(self, parameters: list[Tensor], names: list[str]) -> bool | None:
-        """Return None if that can't be told."""
-        trained = {name: each for name, each in zip(names, parameters, strict=True) if name in self._expected}
-        samples = take_samples(list(trained.values()), self._count)
-        if samples is None:
-            return None
+    def _judge(self, module: nn.Module, parameters: Mapping[str, Tensor]) -> _Verdict:
+        """``parameters`` has a module's parameters by the names of the model's."""
+        names = [name for name in parameters if name in self._history.positions]
+        positions = np.concatenate([self._history.positions[name] for name in names])
+        values = self._history.sample([parameters[name] for name in names])
+        if self._expected is None or values is None or len(values) != len(positions):
+            return _Verdict.UNREADABLE
 
-        values = np.concatenate(samples)
-        expected = np.concatenate([self._expected[name] for name in trained])
-        if values.shape != expected.shape:
-            return None
-        differing_share = 1 - match_rounded(values, expected).mean()
-        return bool(differing_share < _MIN_DIFFERING_SHARE) or _is_derived(values, expected)
+        expected = self._expected[positions]
+        differs = ~match_rounded(values, expected)
+        if not differs.any():
+            return _Verdict.EQUAL
 
-    def _stands_for_model(self, module: nn.Module, originals: list[list[str]]) -> bool:
-        """Return false for what may be a teacher or a perceptual loss, beside a model whose calls can't be seen."""
-        if id(module) in self._own_paths:
-            return True
-        if any(module is layer for each in self._keep if isinstance(each, nn.Module) for layer in each.modules()):
-            return True
-        return not has_compiled() and any(self._expected.keys() <= set(names) for names in originals)
+        is_kept = id(module) in self._kept_ids
+        if is_kept and self._history.positions.keys() <= parameters.keys():
+            return _Verdict.FROM_SITE
+        if has_compiled() and not is_kept and id(module) not in self._own_paths:
+            return _Verdict.UNKNOWN  # it may be a reference model, beside a model whose calls can't be seen
+
+        is_explained = self._history.explains(values[differs], expected[differs], positions[differs].tolist())
+        return _Verdict.FROM_SITE if is_explained else _Verdict.UNKNOWN
 
     @cached_property
     def _own_paths(self) -> dict[int, str]:
@@ -163,11 +178,15 @@ class EvaluatedWeights:
 @contextlib.contextmanager
 def spoiled_weights(module: ScriptModule) -> Iterator[None]:
     """Give the model weights whose metrics are worse than any real ones, so that no script saves them as its best."""
-    weights = [each.detach() for each in find_trained_weights(module).values()]
+    own = [each for each in module.local_tensors().values() if each.is_floating_point() and each.dim() > 1]
+    trained = [each.detach() for each in find_trained_weights(module).values()]
+    weights = [*trained, *own]  # a script may declare with ``local`` that it validates its own layers
     originals = [each.to("cpu", copy=True) for each in weights]
+    generator = torch.Generator().manual_seed(0)
     try:
         for each in weights:
-            each.mul_(_SPOILING_FACTOR)
+            signs = torch.randint(2, each.shape, generator=generator, dtype=torch.int8) * 2 - 1
+            each.mul_(signs.to(each.device)).mul_(_SPOILING_FACTOR)
         yield
     finally:
         for each, original in zip(weights, originals, strict=True):
@@ -183,14 +202,13 @@ def independent_metrics_error(names: list[str]) -> OperatorError:
     )
 
 
-def _is_derived(values: Sample, expected: Sample) -> bool:
-    """Return whether the values are the expected ones after quantization, binarization or pruning.
-
-    These keep each weight's sign. Between two points of a training, about half of the large changes reverse it.
-    """
-    is_large = (np.abs(values - expected) >= np.abs(expected)) & (expected != 0)
-    has_reversed_sign = (values * expected < 0).any()
-    return bool(values.any() and is_large.sum() >= _MIN_LARGE_CHANGES and not has_reversed_sign)
+def _find_modules(keep: Sequence[Any]) -> Iterator[nn.Module]:
+    """Yield the modules of the kept objects, including those that a plain object has as attributes."""
+    for kept in keep:
+        attributes = () if isinstance(kept, nn.Module) else getattr(kept, "__dict__", {}).values()
+        for each in (kept, *attributes):
+            if isinstance(each, nn.Module):
+                yield from each.modules()
 
 
 def _prefix(path: str) -> str:

@@ -91,6 +91,7 @@ class FederatedLoop:
         own_state = {
             "start": self._start,
             "evaluator": self._evaluator,
+            "history": self._evaluator.history,
             "schedule": schedule.kept,
             "local": LocalTensors(self._module),
             "outside": dict(enumerate(outside)),
@@ -141,10 +142,11 @@ class FederatedLoop:
             self._remember_work(round_)
 
             if not round_.trains:
-                self._evaluate_only(round_)
+                with self._keeping_verdict(store):
+                    self._evaluate_only(round_)
                 continue
             self._start.begin_round()
-            with self._state_checks.evaluating(self._work):
+            with self._keeping_verdict(store), self._state_checks.evaluating(self._work):
                 evaluation = self._evaluator.run()
             if not has_trained:
                 self._announce_training(round_)
@@ -318,12 +320,26 @@ class FederatedLoop:
         for copy in self._model_copies:
             copy.load(self._module.state_dict())
 
+    @contextlib.contextmanager
+    def _keeping_verdict(self, store: KeptStateStore) -> Iterator[None]:
+        """Let the script fail again after the trainer has restarted it."""
+        try:
+            yield
+        except OperatorError:
+            if self._state_checks.has_verdict_to_keep:
+                store.save(max(store.rounds(), default=0))
+            raise
+
     def _evaluate_only(self, round_: Round) -> None:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
         undoing = self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext()
         ends_trial = is_simulated() and not round_.is_preliminary
         with undoing, self._state_checks.evaluating(self._work):
-            evaluation = self._evaluator.run_with_experiment(self._kept) if ends_trial else self._evaluator.run()
+            if ends_trial:
+                watch = "" if self._work is None else self._work.study["rounds"]["watch"]
+                evaluation = self._evaluator.run_with_experiment(self._kept, watch)
+            else:
+                evaluation = self._evaluator.run()
         if not round_.is_preliminary and not self._script.personal_epochs:
             self._leave_local_layers()  # the trainer may end this script before it learns of the study's end
         self._submit(evaluation)
@@ -435,6 +451,7 @@ class FederatedLoop:
                 self.part = numbers[done : done + stride]
                 yield numbers[done]
                 self._start.verify(is_after_step=self._schedule.noun == "step" and stride == 1)
+        self._evaluator.history.remember_trained()
         self._state_checks.after_training()
         failure = self._steps.find_failure()
         if self._ranks.all(failure is not None) and failure is not None:

@@ -47,10 +47,8 @@ class FirstSteps:
         self._depth = 0
         """How many optimizers are within ``step``, because one may wrap another."""
         self._has_stepped = False
-        self._is_stepped = np.zeros(len(self._base), dtype=bool)
-        """The values that an optimizer's step has changed."""
-        self._side_move = np.zeros_like(self._base)
-        """The change outside the optimizers' steps that is yet to be judged."""
+        self._is_stepped_directly = False
+        """Whether an optimizer's step has changed the model."""
 
     @property
     def step_length(self) -> float:
@@ -79,12 +77,20 @@ class FirstSteps:
             self._fail(self._culprit)
         if is_after_step or self._has_stepped:
             self._look_between_steps()
+        if not is_after_step:
+            self._blame_holder(self._copies.find_working_copy())
 
     def _before_step(self, optimizer: Optimizer) -> None:
         self._depth += 1
         if self._depth == 1 and not self._is_over:
             self._look_between_steps()
-            self._copies.before_step(optimizer)
+            self._copies.before_step(optimizer, self._latest)
+            if not self._has_stepped and self._has_earlier_weights():
+                self._blame("before its first step, the model was overwritten with a copy of its weights")
+
+    def _has_earlier_weights(self) -> bool:
+        change = np.concatenate(self._latest) - self._base
+        return any(gap.any() and np.array_equal(change, gap) for gap in self._gaps)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         self._depth = max(self._depth - 1, 0)
@@ -96,7 +102,7 @@ class FirstSteps:
         move = self._look()
         name = type(optimizer).__name__
         if not self._copies.is_first_step(optimizer):
-            self._blame_source(before)
+            self._blame_holder(self._copies.find_source(before, self._latest))
         elif self._copies.trains_copy(optimizer, before, self._latest):
             self._blame(f"the optimizer {name} trains its own copy of the weights")
         if move is None:
@@ -104,8 +110,7 @@ class FirstSteps:
 
         suspect = f"the optimizer {name} moved the model back to its own copy of the weights"
         self._add_step(move, suspect if self._copies.has_copy(optimizer) else "")
-        self._is_stepped |= move != 0
-        self._judge_side_moves()
+        self._is_stepped_directly = True
 
     @property
     def _is_over(self) -> bool:
@@ -117,11 +122,9 @@ class FirstSteps:
         if move is None:
             return
 
-        self._blame_source(before)
-        self._side_move += move
-        if self._is_stepped.any():
-            self._judge_side_moves()
-        else:
+        self._blame_holder(self._copies.find_source(before, self._latest))
+        self._blame_holder(self._copies.find_averaged(before, self._latest))
+        if not self._is_stepped_directly:
             self._add_step(move, "the model was overwritten with a copy of its weights, such as master weights")
 
     def _add_step(self, move: Sample, suspect: str) -> None:
@@ -136,16 +139,7 @@ class FirstSteps:
             if any(weight_moves.is_jump(first_move, gap, length, self._earlier_step_length) for gap in self._gaps):
                 self._blame(first_suspect)
 
-    def _judge_side_moves(self) -> None:
-        """Judge only the weights that an optimizer trains, because a moving average in the model has no other moves."""
-        stepped = self._is_stepped
-        total = self._side_move[stepped]
-        self._side_move = np.zeros_like(self._base)
-        if any(weight_moves.is_pull(total, gap[stepped], self._base[stepped]) for gap in self._gaps):
-            self._blame("outside the optimizer's step, the model was moved back to a copy of its weights")
-
-    def _blame_source(self, before: list[Sample]) -> None:
-        holder = self._copies.find_source(before, self._latest)
+    def _blame_holder(self, holder: object | None) -> None:
         if holder is not None:
             self._blame(f"the model was overwritten with a copy of its weights that {_describe(holder)} holds")
 

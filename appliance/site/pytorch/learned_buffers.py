@@ -17,6 +17,9 @@ from appliance.site.pytorch.averaged_masks import is_mask
 from appliance.site.pytorch.script_module import UNSHARED_STATE, ScriptModule
 from appliance.site.pytorch.tensor_checksums import Checksum, compute_checksum
 
+_MIN_SIMILARITY = 0.5
+"""The cosine between a running statistic before and after a round. That of noise is near 0."""
+
 
 class _Place(NamedTuple):
     layer: nn.Module
@@ -54,6 +57,12 @@ class _RecordingBuffers(dict[str, Tensor | None]):
 
 
 class LearnedBufferCheck:
+    """As an object to keep, it has its verdict, because a restart resets the buffer and so hides the evidence.
+
+    Attributes:
+        learned: the name of the buffer that has failed the check; empty if none has.
+    """
+
     def __init__(self, module: ScriptModule) -> None:
         self._module = module
         self._before: dict[str, _Before] = {}
@@ -61,6 +70,13 @@ class LearnedBufferCheck:
         self._suspects: dict[str, Checksum] = {}
         """The buffers that the next evaluation decides on, as training has left them."""
         self._caches: set[str] = set()
+        self.learned = ""
+
+    def state_dict(self) -> dict[str, str]:
+        return {"learned": self.learned}
+
+    def load_state_dict(self, state: dict[str, str]) -> None:
+        self.learned = state["learned"]
 
     def before_training(self) -> None:
         self._before = {}
@@ -92,6 +108,8 @@ class LearnedBufferCheck:
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
         """Raise OperatorError if the block uses a value that training has learned."""
+        if self.learned and self.learned in self._find_places():
+            raise _learned_error(self.learned)
         if not self._suspects:
             yield
             return
@@ -107,12 +125,8 @@ class LearnedBufferCheck:
             buffer = place.read()
             is_same = buffer is not None and _mark(buffer) == marks[name] and compute_checksum(buffer) == suspects[name]
             if is_same and place.attribute in reads[place.layer]:
-                raise OperatorError(
-                    f"training changes the buffer {name}, and evaluate uses it, but it has persistent=False, so sites "
-                    "don't exchange it and an export lacks it",
-                    kind=UNSHARED_STATE,
-                    remedy="register it without persistent=False, and name it in local= if each site needs its own",
-                )
+                self.learned = name
+                raise _learned_error(name)
             self._caches.add(name)
 
     def _find_places(self) -> dict[str, _Place]:
@@ -149,6 +163,15 @@ def _find_non_persistent(module: ScriptModule) -> dict[str, _Place]:
     return places
 
 
+def _learned_error(name: str) -> OperatorError:
+    return OperatorError(
+        f"training changes the buffer {name}, and evaluate uses it, but it has persistent=False, so sites don't "
+        "exchange it and an export lacks it",
+        kind=UNSHARED_STATE,
+        remedy="register it without persistent=False, and name it in local= if each site needs its own",
+    )
+
+
 @contextlib.contextmanager
 def _recording_reads(layers: set[nn.Module]) -> Iterator[dict[nn.Module, set[str]]]:
     originals = {layer: layer._buffers for layer in layers}
@@ -183,11 +206,15 @@ def _read_sizes(layer: nn.Module) -> dict[str, object]:
 
 
 def _is_learned(before: Tensor, after: Tensor) -> bool:
-    """Return False for a counter, and for a table whose zeros are filled as they are needed."""
-    if after.layout is not torch.strided or after.is_complex():
+    """Return False for a counter, a schedule, noise, and a table whose zeros are filled as they are needed."""
+    if after.layout is not torch.strided or after.is_complex() or after.numel() == 1:
         return False
 
     before = before.to(after.device)
+    similarity = torch.cosine_similarity(before.flatten().float(), after.flatten().float(), dim=0)
+    if similarity < _MIN_SIMILARITY:
+        return False
+
     is_overwritten = ((before != after) & (before != 0)).any()
     has_fractions = after.is_floating_point() and not after.equal(after.round())
     return bool(is_overwritten) and (has_fractions or is_mask(after))

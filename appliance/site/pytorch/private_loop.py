@@ -145,10 +145,11 @@ class PrivateLoop(FederatedLoop):
                 if is_trial:
                     raise
                 log.warning("evaluate has failed", exc_info=True)
+                advice = error if isinstance(error, OperatorError) else "see the script's log"
                 self._notices.add(
                     "evaluate-failed",
                     f"evaluate has failed with {type(error).__name__}, so this site lacks its own metrics of {title}. "
-                    "Training continues; see the script's log",
+                    f"Training continues; {advice}",
                 )
         self._send_notices()
 

@@ -202,6 +202,8 @@ class ScriptModule:
         modes = [(module, module.training) for module in self._module.modules()]
         self._module.eval()
         yield
+        _, was_training = modes[0]
+        self._module.train(was_training)  # a layer may undo what it did in ``eval``, such as merging an adapter
         for module, is_training in modes:
             module.training = is_training
 

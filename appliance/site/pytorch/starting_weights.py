@@ -79,7 +79,8 @@ class StartingWeights:
 
         candidates = [self._of_process, self._kept["weights"]]
         earlier = [each for each in candidates if each and list(map(len, each)) == list(map(len, base))]
-        start = RoundStart(tensors=tensors, count=self._count, base=base, earlier=earlier)
+        own_ids = set(map(id, self._module.parameters()))
+        start = RoundStart(tensors=tensors, count=self._count, base=base, earlier=earlier, own_ids=own_ids)
         copies = WeightCopies(start, self._keep, is_refreshed=self._after_load is not None)
         self._watch = FirstSteps(start, copies, self._kept["step_length"], self._fail)
 

@@ -36,6 +36,11 @@ class StateChecks:
         self._learned_buffers = LearnedBufferCheck(module)
         self.kept = {"masks": self._masks, "extra state": self._extra_state, "buffers": LocalBuffers(module)}
 
+    @property
+    def has_verdict_to_keep(self) -> bool:
+        """Whether a check has failed that a new process could not repeat."""
+        return bool(self._learned_buffers.learned)
+
     def before_training(self) -> None:
         tensors = self._module.tensors()  # on a CPU, bitsandbytes thereby undoes its packing for inference
         self._require_same_tensors(tensors)

@@ -1,9 +1,10 @@
 """Finds the copies of a site's earlier weights that its optimizers and its kept objects hold when a round begins."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -25,12 +26,14 @@ class RoundStart:
         count: the most values of one tensor.
         base: the samples of the global model.
         earlier: those of the site's earlier models.
+        own_ids: the IDs of all of the model's parameters, which are no copies.
     """
 
     tensors: Sequence[Tensor]
     count: int
     base: list[Sample]
     earlier: Sequence[list[Sample]]
+    own_ids: Collection[int]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -41,6 +44,10 @@ class _Copy:
     """The position of the copied weight among the sampled ones."""
     values: Sample
     """As they were before the latest step."""
+    is_trained: bool
+    """Whether it is a parameter of its holder."""
+    was_exact: bool
+    """Whether it began the round with exactly the site's earlier weights."""
 
 
 class WeightCopies:
@@ -58,8 +65,8 @@ class WeightCopies:
         """The number of each optimizer's steps, by its ID."""
         self._copies: list[_Copy] = []
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        """Search as late as this, because the loop's body may begin by refreshing its copies."""
+    def before_step(self, optimizer: Optimizer, weights: list[Sample]) -> None:
+        """Search as late as this, because the loop's body may refresh its copies from the present ``weights``."""
         for copy in self._copies:
             copy.values = self._sample(copy)
 
@@ -71,7 +78,7 @@ class WeightCopies:
 
         for holder in holders:
             for index in range(len(self._start.tensors)):
-                self._copies += self._find_copies(holder, index)
+                self._copies += self._find_copies(holder, index, weights[index])
 
     def has_copy(self, optimizer: Optimizer) -> bool:
         return any(copy.holder is optimizer for copy in self._copies)
@@ -107,22 +114,51 @@ class WeightCopies:
                 return copy.holder
         return None
 
-    def _find_copies(self, holder: object, index: int) -> list[_Copy]:
+    def find_averaged(self, before: list[Sample], after: list[Sample]) -> object | None:
+        """Return the optimizer of a copy of which the model is a moving average; None if there is none."""
+        for copy in self._copies:
+            move = after[copy.index] - before[copy.index]
+            if copy.is_trained and weight_moves.is_blend(move, self._sample(copy) - before[copy.index]):
+                return copy.holder
+        return None
+
+    def find_working_copy(self) -> object | None:
+        """Return the optimizer of a copy that the script has trained and then loaded; None if there is none."""
+        copies = [copy for copy in self._copies if copy.is_trained and copy.was_exact]
+        weights = take_samples(self._start.tensors, self._start.count) if copies else None
+        for copy in copies:
+            if weights is not None and np.array_equal(self._sample(copy), weights[copy.index]):
+                return copy.holder
+        return None
+
+    def _find_copies(self, holder: object, index: int, present: Sample) -> list[_Copy]:
         base = self._start.base[index]
         earlier = [each[index] for each in self._start.earlier if not match_rounded(each[index], base).all()]
         if not earlier:
             return []
 
-        candidates = _find_candidates(holder, self._start.tensors[index])[:_MAX_CANDIDATES]
+        tensors = _find_candidates(holder, self._start.tensors[index])
+        candidates = [each for each in tensors if id(each) not in self._start.own_ids][:_MAX_CANDIDATES]
+        trained = set(map(id, parameters_of(holder)))
         samples = take_samples(candidates, self._start.count) or []
         copies = []
         for tensor, values in zip(candidates, samples, strict=False):
-            if self._is_refreshed:  # the script may have moved its copy by the difference between the models
-                is_stale = any(match_rounded(values, each).all() for each in earlier)
-            else:
-                is_stale = any(weight_moves.resembles(values, each) for each in earlier)
-            if is_stale and not match_rounded(values, base).all():
-                copies.append(_Copy(holder=holder, tensor=tensor, index=index, values=values))
+            is_exact = any(match_rounded(values, each).all() for each in earlier)
+            # A script that refreshes its copy may move it by the difference between the models.
+            is_similar = not self._is_refreshed and any(weight_moves.resembles(values, each) for each in earlier)
+            is_fresh = match_rounded(values, present).all()
+            if (is_exact or (is_similar and not is_fresh)) and not match_rounded(values, base).all():
+                is_trained = id(tensor) in trained
+                copies.append(
+                    _Copy(
+                        holder=holder,
+                        tensor=tensor,
+                        index=index,
+                        values=values,
+                        is_trained=is_trained,
+                        was_exact=is_exact,
+                    )
+                )
         return copies
 
     def _sample(self, copy: _Copy) -> Sample:

@@ -19,23 +19,15 @@ _MIN_SIGMAS = 4.0
 """The cosine of two random vectors of n values has a standard deviation of 1 / sqrt(n)."""
 _MAX_SHARE = 2.0
 """A longer move has another cause than the gap, which may be mere rounding."""
-_MIN_PULL_SHARE = 0.05
 _MIN_JUMP_SHARE = 0.3
 _JUMP_FACTOR = 3.0
 _MIN_JUMP_COSINE = 0.9
 """Only the step that comes with a jump turns it aside."""
 _LANDING_RADIUS = 0.3
 _LANDING_FACTOR = 4.0
+_MIN_BLEND_COSINE = 0.999
 _MIN_CLOSED_SHARE = 0.15
 _MIN_COPY_CORRELATION = 0.7
-
-
-def is_pull(move: Vector, gap: Vector, base: Vector) -> bool:
-    """Return whether a move beside the optimizer's steps goes along ``gap``: the earlier weights minus ``base``.
-
-    The direction of ``base`` itself does not count, because clipping and weight decay shrink it.
-    """
-    return _is_aligned(_orthogonal(move, base), _orthogonal(gap, base), _MIN_PULL_SHARE)
 
 
 def is_jump(move: Vector, gap: Vector, next_length: float, earlier_length: float) -> bool:
@@ -50,7 +42,7 @@ def is_jump(move: Vector, gap: Vector, next_length: float, earlier_length: float
     if length(move) < _JUMP_FACTOR * usual_length:
         return False
 
-    is_aligned = _is_aligned(move, gap, _MIN_JUMP_SHARE) and cosine(move, gap) >= _MIN_JUMP_COSINE
+    is_aligned = _is_aligned(move, gap)
     if not earlier_length:
         return is_aligned and _lands(move, gap)
     # A model of a few weights has too few directions for any to be significant.
@@ -60,6 +52,11 @@ def is_jump(move: Vector, gap: Vector, next_length: float, earlier_length: float
 def closes_gap(move: Vector, gap: Vector) -> bool:
     """Return whether a move covers a good part of the way to a copy, and so is not merely recorded in that copy."""
     return bool(gap.any()) and float(move @ gap) / float(gap @ gap) >= _MIN_CLOSED_SHARE
+
+
+def is_blend(move: Vector, gap: Vector) -> bool:
+    """Return whether a move goes exactly towards a copy, as the update of a moving average of that copy does."""
+    return len(move) >= MIN_COPY_VALUES and cosine(move, gap) >= _MIN_BLEND_COSINE
 
 
 def resembles(values: Vector, weights: Vector) -> bool:
@@ -90,21 +87,15 @@ def cosine(first: Vector, second: Vector) -> float:
     return float(first @ second) / lengths if lengths else 0.0
 
 
-def _is_aligned(move: Vector, gap: Vector, min_share: float) -> bool:
+def _is_aligned(move: Vector, gap: Vector) -> bool:
     dimensions = np.count_nonzero(gap)
     if not dimensions:
         return False
 
     share = float(move @ gap) / float(gap @ gap)
-    min_cosine = max(_MIN_COSINE, _MIN_SIGMAS / math.sqrt(dimensions))
-    return min_share <= share <= _MAX_SHARE and cosine(move, gap) >= min_cosine
+    min_cosine = max(_MIN_JUMP_COSINE, _MIN_SIGMAS / math.sqrt(dimensions))
+    return _MIN_JUMP_SHARE <= share <= _MAX_SHARE and cosine(move, gap) >= min_cosine
 
 
 def _lands(move: Vector, gap: Vector) -> bool:
     return length(move - gap) < _LANDING_RADIUS * length(gap)
-
-
-def _orthogonal(vector: Vector, direction: Vector) -> Vector:
-    if not direction.any():
-        return vector
-    return vector - direction * (float(vector @ direction) / float(direction @ direction))

@@ -62,7 +62,7 @@ def test_pattern_gives_fedavg_or_stops_with_its_cause(
             pattern(0).join(**study.arguments)
         assert caught.value.kind == pattern.cause
         assert caught.value.remedy
-        assert pattern.needs_trial or max(study.models) <= 1, "the site has sent a wrong result"
+        assert pattern.needs_trial or max(study.models) <= pattern.rounds_to_show, "the site has sent a wrong result"
         return
 
     with study.running():
@@ -72,7 +72,9 @@ def test_pattern_gives_fedavg_or_stops_with_its_cause(
     assert not notices
 
 
-@pytest.mark.parametrize("name", ["MasterWeights", "FlatMasterWeights", "CopyInTheOptimizer", "ValidatedAverage"])
+@pytest.mark.parametrize(
+    "name", ["MasterWeights", "FlatMasterWeights", "CopyInTheOptimizer", "ValidatedAverage", "LearnedCenter"]
+)
 def test_restarted_script_stops_again_before_it_sends_anything(tmp_path, name):
     pattern = PATTERNS[name]
     study = PatternStudy(tmp_path, run_fedavg(pattern).updates[1])
@@ -82,7 +84,7 @@ def test_restarted_script_stops_again_before_it_sends_anything(tmp_path, name):
             pattern(0).join(**study.arguments)
         pattern(0).join(**study.arguments)
     assert caught.value.kind == pattern.cause
-    assert max(study.models) == 1
+    assert max(study.models) == pattern.rounds_to_show
 
 
 def test_node_calls_evaluate_once_for_each_work_and_with_the_global_weights(tmp_path):

@@ -31,6 +31,7 @@ class Plain:
     cause = None
     needs_trial = False
     """Whether only ``simulate`` and ``check`` can find the fault."""
+    rounds_to_show = 1
     after_load = None
     batch_size = 16
     dtype = torch.float32
@@ -133,6 +134,27 @@ class BinarizedForValidation(Plain):
         return loss
 
 
+class QuantizedCopy(Plain):
+    def validate(self):
+        network = copy.deepcopy(self.model)
+        assign(network.parameters(), [(each * 100).round() / 100 for each in network.parameters()])
+        return self.loss(network)
+
+
+class NormalizedForValidation(Plain):
+    def validate(self):
+        self.model[0].weight.copy_(functional.normalize(self.model[0].weight))
+        return self.loss(self.model)
+
+
+class CosineOfBareParameters(Plain):
+    """Its loss does not depend on the weights' scale, nor on their common sign."""
+
+    def validate(self):
+        product = self.model[2].weight @ self.model[0].weight
+        return self.loss(lambda rows: rows @ functional.normalize(product).T)
+
+
 class Compiled(Plain):
     def create_optimizer(self):
         self.compiled = torch.compile(self.model, backend="eager", fullgraph=True)
@@ -187,6 +209,28 @@ class ValidatedAverage(UnusedAverage):
 
     def validate(self):
         return self.loss(self.average)
+
+
+class AverageOfTheHead(Plain):
+    cause = OTHER_MODEL
+
+    def create_optimizer(self):
+        self.average = AveragedModel(self.model[2], multi_avg_fn=get_ema_multi_avg_fn(0.8))
+        self.keep.append(self.average)
+        return super().create_optimizer()
+
+    def step(self):
+        super().step()
+        self.average.update_parameters(self.model[2])
+
+    def validate(self):
+        return self.loss(lambda rows: self.average(self.model[1](self.model[0](rows))))
+
+
+class AverageWithFewTrainedWeights(ValidatedAverage):
+    def create_optimizer(self):
+        super().create_optimizer()
+        return torch.optim.SGD(self.model[2].parameters(), lr=0.1)
 
 
 class SwappedAverage(UnusedAverage):
@@ -294,6 +338,48 @@ class ClippedWeights(Plain):
         super().step()
         for parameter in self.model.parameters():
             parameter.data.clamp_(-0.2, 0.2)
+
+
+class PrototypesAfterEachEpoch(Plain):
+    def train(self, epoch):
+        super().train(epoch)
+        hidden = self.model[:2](self.features).detach()
+        self.model[2].weight.data.copy_(functional.one_hot(self.labels, 4).float().T @ hidden / len(hidden))
+
+
+class Reptile(Plain):
+    def train(self, epoch):
+        for batch in torch.arange(len(self.labels)).split(32):
+            network = copy.deepcopy(self.model)
+            self.loss(network, batch).backward()
+            torch.optim.SGD(network.parameters(), lr=0.1).step()
+            for parameter, adapted in zip(self.model.parameters(), network.parameters(), strict=True):
+                parameter.data.lerp_(adapted.data, 0.5)
+
+
+class WorkingCopy(Plain):
+    cause = OVERWRITTEN
+
+    def create_optimizer(self):
+        self.copy = copy.deepcopy(self.model)
+        return torch.optim.SGD(self.copy.parameters(), lr=0.01)
+
+    def train(self, epoch):
+        for row in list(range(len(self.labels))) * 2:
+            self.copy.zero_grad()
+            self.loss(self.copy, [row]).backward()
+            self.step()
+        self.model.load_state_dict(self.copy.state_dict())
+
+
+class OnlyTheAverageIsShared(WorkingCopy):
+    def train(self, epoch):
+        for batch in torch.arange(len(self.labels)).split(self.batch_size):
+            self.copy.zero_grad()
+            self.loss(self.copy, batch).backward()
+            self.step()
+            for average, parameter in zip(self.model.parameters(), self.copy.parameters(), strict=True):
+                average.data.lerp_(parameter.data, 0.05)
 
 
 class MasterWeights(Plain):
@@ -406,6 +492,10 @@ class OwnCheckpointInEachEpoch(Plain):
         self.checkpoint = copy.deepcopy(self.model.state_dict())
 
 
+class OwnCheckpointWithOneStep(OwnCheckpointInEachEpoch):
+    batch_size = max(SAMPLES)
+
+
 # Whether training takes place
 
 
@@ -473,6 +563,37 @@ class Rotation(nn.Module):
 class Cache(Plain):
     def build(self):
         return nn.Sequential(Rotation(), *super().build())
+
+
+class AnnealedTemperature(Plain):
+    def build(self):
+        model = super().build()
+        model.register_buffer("temperature", torch.tensor(1.0), persistent=False)
+        return model
+
+    def train(self, epoch):
+        self.model.temperature.fill_(0.9 ** (epoch + 1))
+        super().train(epoch)
+
+    def loss(self, network, batch=slice(None)):
+        return super().loss(lambda rows: network(rows) / network.temperature, batch)
+
+
+class LearnedCenter(Plain):
+    cause = UNSHARED
+    rounds_to_show = 2
+
+    def build(self):
+        model = super().build()
+        model.register_buffer("center", torch.zeros(12), persistent=False)
+        return model
+
+    def step(self):
+        super().step()
+        self.model.center.lerp_(self.features.mean(0), 0.1)
+
+    def loss(self, network, batch=slice(None)):
+        return super().loss(lambda rows: network(rows - network.center), batch)
 
 
 class Generated(Plain):
