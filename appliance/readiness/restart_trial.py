@@ -3,6 +3,7 @@
 import numpy as np
 from msgspec.structs import replace
 
+from appliance.aggregation.model_description import read_layout_with_roles, role_of
 from appliance.aggregation.serialization import network_arrays, read_metadata, with_tensors
 from appliance.common.errors import NoStepError, OperatorError, PrivacyError
 from appliance.common.ids import compute_digest
@@ -47,8 +48,14 @@ def _next_order(first_round: WorkOrder, model: bytes) -> WorkOrder:
 
 
 def _average(initial: bytes, update: bytes) -> bytes:
-    """Return the model after a round with a second site that has not moved. Like a real one, it is new to the site."""
+    """Return the model after a round with a second site that has not moved. Like a real one, it is new to the site.
+
+    The buffers are those of the update, because a mask that all sites set alike must remain a mask.
+    """
+    parameters = [tensor.name for tensor in read_layout_with_roles(initial) if role_of(tensor) == "parameter"]
     before = network_arrays(initial)
     half = np.float32(0.5)
-    means = {name: half * before[name] + half * trained for name, trained in network_arrays(update).items()}
+    means = dict(network_arrays(update))
+    for name in means.keys() & parameters:
+        means[name] = half * before[name] + half * means[name]
     return b"".join(with_tensors(initial, means, read_metadata(initial)))

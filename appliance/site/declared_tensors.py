@@ -213,9 +213,11 @@ class DeclaredTensors:
         if self.frozen is not None:
             own_digest = _combined_digest(self.frozen_digests, without=shapes)
             if description.frozen is not None and description.frozen != own_digest:
+                layers = dict.fromkeys(name.partition(".")[0] for name in self.frozen if name not in shapes)
                 raise RemoteError(
-                    "this site's frozen weights differ from those of the site that started the study; load the same "
-                    "pretrained weights"
+                    f"this site's frozen weights (in {', '.join([*layers][:3]) or 'no layer'}) differ from those of "
+                    "the site that started the study; load the same pretrained weights, or seed random ones. If a "
+                    "script updates them, as a teacher or a moving average, name them in shared="
                 )
 
         self._check_roles(description)

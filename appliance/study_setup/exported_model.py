@@ -12,6 +12,7 @@ from appliance.aggregation.serialization import Array, read_metadata
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.common.zero_copy import Buffer
+from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.tensor_file import DTYPES, StoredTensor, compose_file, read_tensors
 
 _SOURCE_KEY = "exported_from"
@@ -50,12 +51,13 @@ def to_initial_model(file: Buffer, *, keeps_added_tensors: bool) -> Buffer:
         added_json = metadata.pop(_ADDED_KEY, "[]")
         added = msgspec.json.decode(added_json, type=set[str])
         stored = read_tensors(file)
+        ranges = ScriptMetadata.decode(metadata).ranges
     except (RemoteError, msgspec.MsgspecError):
         return file  # the trainer reports a malformed model
 
     dtypes = {tensor.dtype for tensor in stored.values()}
     has_unknown_dtype = any(dtype not in DTYPES for dtype in dtypes)
-    is_already_suitable = dtypes == {"F32"} and not added
+    is_already_suitable = dtypes == {"F32"} and not added and not ranges
     if has_unknown_dtype or is_already_suitable:
         return file
 
@@ -63,7 +65,15 @@ def to_initial_model(file: Buffer, *, keeps_added_tensors: bool) -> Buffer:
         metadata.pop(DESCRIPTION_KEY, None)  # the description covers the file without the added tensors
     kept = [name for name in stored if keeps_added_tensors or name not in added]
     tensors = {name: _to_float32(stored[name]) for name in kept}
+    for minimum, maximum in ranges:  # an export has the infinities of an empty range, and a study's model has zeros
+        if _has_only(tensors.get(minimum), np.inf) and _has_only(tensors.get(maximum), -np.inf):
+            tensors[minimum] = tensors[minimum].converted("F32", np.zeros_like)
+            tensors[maximum] = tensors[maximum].converted("F32", np.zeros_like)
     return compose_file(tensors, metadata)
+
+
+def _has_only(tensor: StoredTensor | None, value: float) -> bool:
+    return tensor is not None and bool((np.frombuffer(tensor.content[:], "<f4") == value).all())
 
 
 def _to_float32(tensor: StoredTensor) -> StoredTensor:

@@ -45,6 +45,7 @@ class ScriptArguments:
     local: LayerPatterns
     same: Mapping[str, Any] | None
     after_load: Callable[[], object] | None = None
+    shared: LayerPatterns = ()
 
 
 class FederatedLoop:
@@ -63,7 +64,7 @@ class FederatedLoop:
         trainer_state: Mapping[str, Any] | None = None,
     ) -> None:
         """``trainer_state`` has further objects to keep, by name. Raises OperatorError."""
-        self._module = ScriptModule(model, arguments.local)
+        self._module = ScriptModule(model, arguments.local, arguments.shared)
         self._train_samples = to_count("train_samples", arguments.train_samples)
         self._schedule = schedule
         self._notices = notices
@@ -146,7 +147,7 @@ class FederatedLoop:
                     self._evaluate_only(round_)
                 continue
             self._start.begin_round()
-            with self._keeping_verdict(store), self._state_checks.evaluating(self._work):
+            with self._keeping_verdict(store), self._evaluating_global_model():
                 evaluation = self._evaluator.run()
             if not has_trained:
                 self._announce_training(round_)
@@ -330,11 +331,22 @@ class FederatedLoop:
                 store.save(max(store.rounds(), default=0))
             raise
 
+    @contextlib.contextmanager
+    def _evaluating_global_model(self) -> Iterator[None]:
+        with self._state_checks.evaluating(self._work):
+            yield
+        if not self._ranks.all(not self._state_checks.has_undone_writes):
+            self.load_global_model()  # a layer that initializes itself may have set its parameters too
+
+    def _evaluate_own_model(self) -> Evaluation:
+        with self._state_checks.undoing_writes():
+            return self._evaluator.run()
+
     def _evaluate_only(self, round_: Round) -> None:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
         undoing = self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext()
         ends_trial = is_simulated() and not round_.is_preliminary
-        with undoing, self._state_checks.evaluating(self._work):
+        with undoing, self._evaluating_global_model():
             if ends_trial:
                 watch = "" if self._work is None else self._work.study["rounds"]["watch"]
                 evaluation = self._evaluator.run_with_experiment(self._kept, watch)
@@ -380,7 +392,7 @@ class FederatedLoop:
             if note and self._ranks.rank == 0:
                 print_line(f"Note on the personal epochs: {note}.")
             if epochs:
-                before = self._evaluator.run()
+                before = self._evaluate_own_model()
                 yield from self._train_personal_epochs(store, epochs)
                 self._compare_models(start, before, note)
             self._finish_personal_epochs(store, has_own_model=bool(epochs or self._script.local))
@@ -404,13 +416,13 @@ class FederatedLoop:
             self._state_checks.after_training()
 
             if epoch != epochs[-1]:
-                self._evaluator.run()  # as between rounds, because it may step a scheduler
+                self._evaluate_own_model()  # as between rounds, because it may step a scheduler
             store.save(count)
             self._ranks.barrier()
             store.remove_except(count)
 
     def _compare_models(self, start: Start, before: Evaluation, note: str) -> None:
-        after = self._evaluator.run()
+        after = self._evaluate_own_model()
         if self._personal is None or self._work is None or not after.metrics:
             return
 

@@ -33,6 +33,7 @@ def federate(
     same: Mapping[str, Any] | None = None,
     personal_epochs: int = 0,
     after_load: Callable[[], object] | None = None,
+    shared: LayerPatterns = (),
 ) -> Iterator[int]:
     """Replace ``range`` in a training loop, whose body trains ``model`` for one epoch, or for one step.
 
@@ -49,8 +50,8 @@ def federate(
     In a study, each round loads and evaluates the global model, yields its epochs or steps, and submits the weights.
     After the loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after
     each epoch, or after each twentieth of the steps. In a private study, the body must train with ``train_private``,
-    and the metrics stay at the site. Such a study rejects ``steps``, ``local``, ``same``, ``personal_epochs`` and
-    ``after_load``. For the exact rules, see docs/reference/training-programs.md.
+    and the metrics stay at the site. Such a study rejects ``steps``, ``local``, ``same``, ``personal_epochs``,
+    ``after_load`` and ``shared``. For the exact rules, see docs/reference/training-programs.md.
 
     Args:
         model: The network to train. The global weights are loaded into it in place. All members get the initial
@@ -83,6 +84,8 @@ def federate(
         after_load: A function without arguments, which runs after each load of the global model, without gradients.
             In it, copy the model's weights into any copy that training writes back, such as float32 master weights.
             See docs/reference/training-programs.md#verified-facts.
+        shared: The frozen parameters that the sites average like trained ones, in the notation of ``local``. Name a
+            teacher or a moving average that training updates, and layers that the script unfreezes later.
 
     Returns:
         The numbers of the epochs or steps to train. If a round is repeated, its numbers are yielded again.
@@ -91,7 +94,13 @@ def federate(
         OperatorError: An argument is invalid, or the script does not fit the study.
     """
     arguments = ScriptArguments(
-        train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same, after_load=after_load
+        train_samples=train_samples,
+        val_samples=val_samples,
+        keep=keep,
+        local=local,
+        same=same,
+        after_load=after_load,
+        shared=shared,
     )
     schedule = _choose_schedule(epochs, steps, personal_epochs)
     loop: FederatedLoop

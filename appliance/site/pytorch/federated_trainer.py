@@ -39,6 +39,7 @@ def federate_trainer(
     same: Mapping[str, Any] | None = None,
     scores: bool = False,
     after_load: Callable[[], object] | None = None,
+    shared: LayerPatterns = (),
 ) -> None:
     """Make the next ``trainer.fit`` of Lightning, or ``trainer.train`` of Hugging Face, take part in a study.
 
@@ -71,6 +72,7 @@ def federate_trainer(
             labels of Hugging Face's evaluation, or from the ``logits`` and ``targets`` that Lightning's
             ``validation_step`` returns. See docs/reference/metrics.md#scores-of-a-script.
         after_load: A function that is called after each load of the global model, as in ``federate``.
+        shared: The frozen parameters that the sites average like trained ones, such as a teacher, as in ``federate``.
 
     Raises:
         OperatorError: ``trainer`` is no such trainer, or its library is too old. A study with differential privacy is
@@ -93,7 +95,13 @@ def federate_trainer(
     refuse_sharding(trainer, library)
 
     arguments = ScriptArguments(
-        train_samples=train_samples, val_samples=val_samples, keep=keep, local=local, same=same, after_load=after_load
+        train_samples=train_samples,
+        val_samples=val_samples,
+        keep=keep,
+        local=local,
+        same=same,
+        after_load=after_load,
+        shared=shared,
     )
     rounds = TrainerRounds(membership, arguments)
     callback = _new_callback(library)

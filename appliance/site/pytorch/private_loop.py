@@ -186,5 +186,7 @@ def _check_arguments(arguments: ScriptArguments, schedule: Schedule) -> None:
         raise refuse("local=", "the guarantee covers one model that all sites share", "share all layers")
     if arguments.after_load:
         raise refuse("after_load=", "no noise covers what it changes", "train the model's own parameters")
+    if arguments.shared:
+        raise refuse("shared=", "no noise covers what changes a frozen parameter", "leave frozen parameters unchanged")
     if arguments.same:
         raise refuse("same=", "all members would get a hash of values from the data", "write them into the script")

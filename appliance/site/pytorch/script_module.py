@@ -35,22 +35,23 @@ class ScriptModule:
     """Names tensors as the plain module does, so sites may differ in their wrappers, and an export loads without them.
 
     Attributes:
-        frozen: the parameters without gradients, the scales of quantized layers, and the buffers that float32 can't
-            carry, such as a mask with -inf.
+        frozen: the parameters without gradients that ``shared`` does not select, the scales of quantized layers, and
+            the buffers that float32 can't carry, such as a mask with -inf.
         statistics: the names of the other buffers.
         ranges: the statistics that are the minimum and the maximum of a range that begins empty.
         local_entries: the entries of ``local``, as texts.
         declared_keys: the keys that ``local`` selects.
     """
 
-    def __init__(self, module: nn.Module, local: LayerPatterns = ()) -> None:
+    def __init__(self, module: nn.Module, local: LayerPatterns = (), shared: LayerPatterns = ()) -> None:
         """Raises OperatorError."""
         if not isinstance(module, nn.Module):
             raise OperatorError(f"federate needs a torch.nn.Module, and got a {type(module).__name__}")
         self._module = unwrap(module)
         _require_initialized(self._module)
         self._patterns = as_list(local)
-        self.declared_keys = _select_keys(self._module, self._patterns)
+        self.declared_keys = _select_keys(self._module, self._patterns, argument="local")
+        self._shared_patterns = as_list(shared)
         self.local_entries = tuple(each if isinstance(each, str) else each.__name__ for each in self._patterns)
         self._local_keys = _find_local_keys(self._module) | self.declared_keys
         if self._patterns and not self.tensors():
@@ -66,9 +67,11 @@ class ScriptModule:
     def _assign_roles(self) -> None:
         tensors = self.tensors()
         quantized = self._find_quantized_names()
+        shared_keys = _select_keys(self._module, self._shared_patterns, argument="shared")
+        shared = {key.replace(_COMPILED_PART, "") for key in shared_keys} - quantized
         unsendable = {}
         for name, tensor in tensors.items():
-            if type(tensor).__name__ == "DTensor":
+            if type(tensor).__name__ == "DTensor" or hasattr(tensor, "ds_id"):  # FSDP2, or DeepSpeed's ZeRO stage 3
                 raise OperatorError(
                     f"the tensor {name} is sharded", remedy="use Site.work for such a model, as fsdp.py does"
                 )
@@ -80,7 +83,7 @@ class ScriptModule:
         frozen_buffers.difference_update(*self.ranges)
         for name, tensor in tensors.items():
             if isinstance(tensor, nn.Parameter):
-                if not tensor.requires_grad:
+                if not tensor.requires_grad and name not in shared:
                     self.frozen[name] = tensor
             elif name in frozen_buffers:
                 self.frozen[name] = tensor
@@ -191,7 +194,7 @@ class ScriptModule:
             for module in each.modules():
                 if module is self._module or type(module) is not type(self._module):
                     continue
-                candidate = ScriptModule(module, self._patterns)
+                candidate = ScriptModule(module, self._patterns, self._shared_patterns)
                 if _are_equal(candidate.tensors(), self.tensors()):
                     copies.append(candidate)
         return copies
@@ -263,7 +266,7 @@ def _name_tensors(key: str, value: object) -> dict[str, Tensor]:
     return {f"{key}.{index}": item for index, item in enumerate(value) if isinstance(item, Tensor)}
 
 
-def _select_keys(root: nn.Module, patterns: LayerPatterns) -> set[str]:
+def _select_keys(root: nn.Module, patterns: LayerPatterns, *, argument: str) -> set[str]:
     """Return the keys that the patterns select, by the names that an export has.
 
     They include extra state, and the buffers that are not persistent.
@@ -281,7 +284,7 @@ def _select_keys(root: nn.Module, patterns: LayerPatterns) -> set[str]:
         plain_path = f"{path}.".replace(_COMPILED_PART, "").removesuffix(".")
         modules[plain_path] = module  # a compiled module follows its wrapper, and replaces it
 
-    selected = select_tensors(patterns, tensors, modules, argument="local")
+    selected = select_tensors(patterns, tensors, modules, argument=argument)
     return {key for key, value in state.items() if id(value) in selected}
 
 

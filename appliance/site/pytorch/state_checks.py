@@ -1,6 +1,7 @@
 """Verifies that the global model has all that training changes in a script's module, except what ``local`` names."""
 
 import contextlib
+import json
 from collections.abc import Iterator
 
 import torch
@@ -8,6 +9,7 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.averaged_masks import MaskCheck
+from appliance.site.pytorch.buffer_snapshot import BufferSnapshot
 from appliance.site.pytorch.extra_state import ExtraState
 from appliance.site.pytorch.learned_buffers import LearnedBufferCheck, LocalBuffers
 from appliance.site.pytorch.script_module import UNSHARED_STATE, ScriptModule
@@ -23,6 +25,7 @@ class StateChecks:
 
     Attributes:
         kept: the objects to keep, by name.
+        has_undone_writes: whether the latest evaluation has written to exchanged buffers.
     """
 
     def __init__(self, module: ScriptModule) -> None:
@@ -30,6 +33,7 @@ class StateChecks:
         tensors = module.tensors()
         self._shapes = {name: tensor.shape for name, tensor in tensors.items() if name not in module.frozen}
         self._frozen_before: dict[str, Checksum] = {}
+        self.has_undone_writes = False
 
         self._masks = MaskCheck(module)
         self._extra_state = ExtraState(module)
@@ -63,8 +67,19 @@ class StateChecks:
         """Check a work's global model, and the block that evaluates it. Only rank 0 has a work."""
         if work is not None and self._masks.has_masks:
             self._masks.require_whole_numbers(work.weights)
-        with self._learned_buffers.evaluating():
+        with self.undoing_writes(), self._learned_buffers.evaluating():
             yield
+
+    @contextlib.contextmanager
+    def undoing_writes(self) -> Iterator[None]:
+        """Restore the exchanged buffers after a block that evaluates the model."""
+        snapshot = BufferSnapshot(self._module)
+        yield
+        written = snapshot.find_written()
+        self.has_undone_writes = bool(written)
+        if written:
+            self._require_same_tensors(self._module.tensors())
+            snapshot.restore(written)
 
     def _require_same_tensors(self, tensors: dict[str, Tensor]) -> None:
         for name in self._module.state_dict():
@@ -102,23 +117,29 @@ class StateChecks:
         return sums
 
     def _require_frozen_unchanged(self, tensors: dict[str, Tensor]) -> None:
-        for name, checksum in self._sum_frozen(tensors).items():
-            if not checksum.has_other_values(self._frozen_before.get(name, checksum)):
-                continue
+        sums = self._sum_frozen(tensors)
+        changed = [name for name, each in sums.items() if each.has_other_values(self._frozen_before.get(name, each))]
+        if not changed:
+            return
 
-            if isinstance(tensors[name], nn.Parameter):
-                raise OperatorError(
-                    f"training has changed {name}, which sites don't exchange because it was frozen when the loop "
-                    "began",
-                    kind=UNSHARED_STATE,
-                    remedy="set its requires_grad to True before the loop",
-                )
+        name = changed[0]
+        if not isinstance(tensors[name], nn.Parameter):
             raise OperatorError(
                 f"training has changed the buffer {name}, which sites don't exchange because it began with values "
                 "that are not finite, or that float32 can't hold",
                 kind=UNSHARED_STATE,
                 remedy=f'begin with finite real numbers to share it, or keep it at each site with local=["{name}"]',
             )
+
+        remedy = f'make it a buffer to share it, or keep it at each site with local=["{name}"]'
+        if tensors[name].is_floating_point():
+            layers = dict.fromkeys(each.partition(".")[0] for each in changed)
+            remedy = f"pass shared={json.dumps(list(layers))}, and the sites average it like a trained parameter"
+        raise OperatorError(
+            f"training has changed {name}, which sites don't exchange because it was frozen when the loop began",
+            kind=UNSHARED_STATE,
+            remedy=remedy,
+        )
 
     def _require_finite_ranges(self) -> None:
         """A range is sent if it is empty or complete. NaN is left to the check of diverged training."""

@@ -23,6 +23,16 @@ for work in Site().work(initial={"w": np.ones(4, "float32")}):
         %s
     work.submit({"w": work.weights["w"] / 2}, samples=150, metrics={"loss": 1.0})
 """
+PRUNING = """\
+import torch
+from p2pfl_node import federate
+
+model = torch.nn.Linear(1, 1)
+model.register_buffer("mask", torch.ones(2))
+for epoch in federate(model, train_samples=150, epochs=3):
+    model.mask[0] = 0
+    model.weight.data += 1
+"""
 FORGETFUL = """\
 import torch
 from p2pfl_node import federate
@@ -70,6 +80,11 @@ def test_second_process_trains_round_2_from_a_model_that_is_new_to_it(check):
         "round 2 0.75 True",
     ]
     assert "peak memory" in result.stdout
+
+
+def test_mask_that_round_1_has_set_is_still_a_mask_after_the_restart(check):
+    result = check(PRUNING)
+    assert result.exit_code == 0, result.output
 
 
 def test_long_second_round_is_cut_short(check, monkeypatch):

@@ -328,6 +328,7 @@ LOOPS = {
     "local=": lambda s: s.loop(local=["2"]),
     "steps=": lambda s: s.loop(steps=10),
     "personal_epochs": lambda s: s.loop(epochs=3, personal_epochs=1),
+    "shared=": lambda s: s.loop(shared=["*"]),
     "same=": lambda s: s.loop(same={"classes": 2}),
     "optimizer in keep": lambda s: s.loop(keep=[]),
     "Generator": lambda s: s.loop(keep=[s.optimizer, torch.Generator()]),

@@ -9,11 +9,14 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, RemoteError
 from appliance.jobs.simulation.kept_results import _state_dict as export
+from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.pytorch.averaged_masks import AVERAGED_MASK
 from appliance.site.pytorch.script_module import LAZY_LAYER, UNSHARED_STATE
 from appliance.site.pytorch.state_checks import CHANGED_TENSORS
+from appliance.site.script_metadata import ScriptMetadata
+from appliance.study_setup.exported_model import to_initial_model
 from p2pfl_node import federate
 from tests.unit.site.two_site_study import TwoSiteStudy
 
@@ -59,7 +62,7 @@ class WithExtraState(nn.Linear):
         self.extra = state
 
 
-def run(folder, build, *, before_step=None, after_step=None, other=lambda _: {}, fatal_epoch=None, local=()):
+def run(folder, build, *, before_step=None, after_step=None, other=lambda _: {}, fatal_epoch=None, **arguments):
     """Train three rounds, each on more rows than the one before, and return the model and the study."""
     with TwoSiteStudy(folder, [1, 2, 3], other).running() as study:
         for fatal in [fatal_epoch, None] if fatal_epoch else [None]:
@@ -71,7 +74,7 @@ def run(folder, build, *, before_step=None, after_step=None, other=lambda _: {},
                 train_samples=6,
                 val_samples=3,
                 epochs=3,
-                local=local,
+                **arguments,
                 **study.arguments,
             )
             for epoch in loop:
@@ -210,6 +213,98 @@ def test_frozen_parameter_that_is_doubled_stops_the_site(tmp_path):
     assert stops(tmp_path, build, after_step=lambda model, _: model.bias.mul_(2)).kind == UNSHARED_STATE
 
 
+def build_with_teacher():
+    model = nn.Linear(4, 4)
+    model.teacher = nn.Linear(4, 4).requires_grad_(False)
+    return model
+
+
+def follow_student(model, _):
+    model.teacher.bias.lerp_(model.bias.detach(), 0.5)
+
+
+def test_frozen_teacher_stops_the_site_unless_it_is_shared_and_then_is_averaged(tmp_path_factory):
+    error = stops(tmp_path_factory.mktemp("a"), build_with_teacher, after_step=follow_student)
+    assert 'shared=["teacher"]' in error.remedy
+
+    def other(own):
+        return {"teacher.bias": 8 - own["teacher.bias"]}
+
+    folder = tmp_path_factory.mktemp("b")
+    model, study = run(folder, build_with_teacher, after_step=follow_student, other=other, shared=["teacher"])
+    torch.testing.assert_close(safetensors.torch.load(study.models[3])["teacher.bias"], torch.full((4,), 4.0))
+    torch.testing.assert_close(model.teacher.bias.data, torch.full((4,), 4.0))
+    assert not model.teacher.bias.requires_grad
+
+
+def test_shared_layer_may_be_the_only_one_that_trains_once_it_is_unfrozen(tmp_path):
+    def build():
+        return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4).requires_grad_(False))
+
+    def train_one_layer(model, epoch):
+        model.requires_grad_(False)
+        model[min(epoch, 1)].requires_grad_(True)
+
+    _, study = run(tmp_path, build, before_step=train_one_layer, shared=["1"])
+    first, second = (safetensors.torch.load(study.models[number])["1.bias"] for number in (1, 2))
+    assert not first.equal(second)
+
+
+def build_self_initializing(flag):
+    """Return a layer whose first input sets a buffer and a parameter to the number of its rows."""
+
+    def initialize(layer, outputs):
+        if not layer.is_ready:
+            layer.state = torch.tensor([len(outputs), 0.5])
+            layer.gain.data.fill_(len(outputs))
+            layer.is_ready = True if flag == "attribute" else torch.tensor(True)
+
+    layer = Layer(torch.zeros(2), initialize)
+    layer.gain = nn.Parameter(torch.zeros(()))
+    if flag == "attribute":
+        layer.is_ready = False
+    else:
+        layer.register_buffer("is_ready", torch.tensor(False), persistent=flag != "not persistent")
+    return layer
+
+
+@pytest.mark.parametrize("flag", ["buffer", "local", "not persistent", "attribute"])
+def test_layer_initializes_itself_from_training_rows_and_not_from_validation_rows(tmp_path, flag):
+    local = ["is_ready"] if flag == "local" else []
+    _, study = run(tmp_path, lambda: build_self_initializing(flag), local=local)
+    for number, rows in [(0, 0), (1, 4), (3, 4)]:
+        model = safetensors.torch.load(study.models[number])
+        assert (model["state"][0], model["gain"]) == (rows, rows)
+
+
+def test_flag_that_a_restart_resets_stops_the_site_before_it_overwrites_a_learned_buffer(tmp_path):
+    assert stops(tmp_path, lambda: build_self_initializing("attribute"), fatal_epoch=2).kind == UNSHARED_STATE
+
+
+@pytest.mark.parametrize("local", [(), ["state"]])
+def test_evaluation_leaves_its_writes_only_in_local_buffers(tmp_path, local):
+    model, _ = run(tmp_path, lambda: Layer(torch.zeros(()), lambda layer, _: layer.state.add_(1)), local=local)
+    assert (model.state > 3) == bool(local)
+
+
+def test_parameter_that_deepspeed_has_partitioned_is_refused_before_the_loop():
+    model = nn.Linear(4, 4)
+    model.weight.data = torch.empty(0)
+    model.weight.ds_id = 0
+    with pytest.raises(OperatorError) as caught:
+        federate(model, train_samples=6)
+    assert "Site.work" in caught.value.remedy
+
+
+def test_unseeded_teacher_is_named_with_its_remedy():
+    def declare():
+        return DeclaredTensors({"weight": torch.ones(1)}, (), {"teacher.weight": torch.randn(4)})
+
+    initial = declare().initial_model({"weight": torch.ones(1).numpy()}, None)
+    with pytest.raises(RemoteError, match=r"in teacher\b.*shared="):
+        declare().check(initial)
+
+
 def test_counter_in_the_extra_state_survives_a_restart(tmp_path):
     model, _ = run(tmp_path, lambda: WithExtraState("steps"), fatal_epoch=2)
     assert model.extra["steps"] == 3
@@ -230,7 +325,6 @@ def test_observers_that_begin_at_infinity_are_averaged_and_exported(tmp_path, no
     assert notices == {"nothing-kept"}
 
     alone = prepare_qat()
-    alone(INPUTS[:3])
     alone(INPUTS[:4])
     assert safetensors.torch.load(study.models[1])[maximum] == (alone.state_dict()[maximum] + 9) / 2
 
@@ -249,6 +343,14 @@ def test_range_that_stays_empty_keeps_its_infinities_also_in_the_export(tmp_path
     for state in (model.state_dict(), safetensors.torch.load(export(study.models[3]))):
         assert state["state"].isposinf().all()
         assert state["maximum"].isneginf().all()
+
+
+def test_export_with_an_empty_range_becomes_a_finite_initial_model(tmp_path):
+    _, study = run(tmp_path, build_range)
+    metadata = ScriptMetadata(ranges=(("state", "maximum"),)).encode()
+    exported = safetensors.torch.save(safetensors.torch.load(export(study.models[3])), metadata)
+    initial = to_initial_model(exported, keeps_added_tensors=True)
+    torch.testing.assert_close(safetensors.torch.load(bytes(initial[:])), safetensors.torch.load(study.models[3]))
 
 
 def test_range_that_is_set_in_part_stops_the_site(tmp_path):
