@@ -7,12 +7,12 @@ from collections.abc import Iterable
 import numpy as np
 
 from appliance.aggregation.model_description import read_layout_with_roles, role_by_name, role_of
+from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata
 from appliance.aggregation.serialization import network_arrays, read_layout, read_metadata
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.readiness.report import report_rows
-from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 
 _MAX_SHOWN_NAMES = 6

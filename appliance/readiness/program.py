@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance.aggregation.model_description import has_same_parameters
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
@@ -35,7 +36,6 @@ from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.restart_trial import try_restart
 from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.log_levels import errors_only

@@ -11,13 +11,13 @@ from appliance.aggregation.model_description import (
     role_of,
     unknown_roles_warning,
 )
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.mapped_file import Content
 from appliance.site.payloads import EncodedWeights, Weights, decode_weights, encode_weights
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.tied_tensors import find_tied, without_tied
 
 

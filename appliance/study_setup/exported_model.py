@@ -8,11 +8,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.model_description import DESCRIPTION_KEY
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import Array, read_metadata
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.common.zero_copy import Buffer
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.tensor_file import DTYPES, StoredTensor, compose_file, read_tensors
 
 _SOURCE_KEY = "exported_from"

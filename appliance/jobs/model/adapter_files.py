@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
+from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays
 from appliance.common.errors import OperatorError
-from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
 from appliance.study_setup.exported_model import to_initial_model
 from appliance.study_setup.tensor_file import load_bytes
 

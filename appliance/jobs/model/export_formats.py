@@ -12,6 +12,7 @@ import numpy as np
 
 from appliance.aggregation.model_description import DESCRIPTION_KEY, read_description, read_layout_with_roles, role_of
 from appliance.aggregation.model_schema import Schema, find_schema_difference
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import network_arrays, read_metadata, read_network_layout
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
@@ -30,7 +31,6 @@ from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.sdk.views.models import LineageEntry
 from appliance.site.own_model import BASE_KEY
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.tied_tensors import find_tied
 from appliance.study_setup.exported_model import converted_metadata
 from appliance.study_setup.initial_schema import model_schema

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from appliance.site.script_metadata import ScriptMetadata
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.study_setup.tensor_file import StoredTensor
 
 

@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from appliance.aggregation.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
 from appliance.aggregation.serialization import read_metadata
 from appliance.jobs.job import Caller, Code, Inputs, Job
 from appliance.jobs.simulation.sites import SimulatedSites
@@ -13,7 +14,6 @@ from appliance.jobs.simulation.training_job import site_setups
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
-from appliance.site.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
 
 
 class ScriptEpochsJob(Job[int], frozen=True):

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.jobs.job import Caller, Code, Inputs, Job
@@ -27,7 +28,6 @@ from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import Aggregation, Machine, StrategyName
 from appliance.protocol.study import Study
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.study_setup.start_rules import ClusterFacts

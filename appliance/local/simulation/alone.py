@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
@@ -11,7 +12,6 @@ from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import create_initial_model, train_until_stepped
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.study import Study
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.tensor_file import compose_file, load_bytes, read_tensors
 

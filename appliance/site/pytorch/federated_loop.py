@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from appliance.aggregation.script_metadata import ScriptMetadata, digest_value
 from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site.client import Site
@@ -28,7 +29,6 @@ from appliance.site.pytorch.script_module import LocalTensors, ScriptModule, Sha
 from appliance.site.pytorch.starting_weights import StartingWeights
 from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.step_watch import StepWatch
-from appliance.site.script_metadata import ScriptMetadata, digest_value
 from appliance.site.work import Work
 
 PROGRESS_INTERVAL_S = 0.25

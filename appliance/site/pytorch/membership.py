@@ -5,6 +5,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
@@ -13,7 +14,6 @@ from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.ranks import Ranks
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.work import Work
 
 DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"

@@ -5,10 +5,10 @@ A script that resumes from its own checkpoint passes a later range after a resta
 
 from itertools import pairwise
 
+from appliance.aggregation.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.membership import Round
 from appliance.site.pytorch.notices import Notices
-from appliance.site.script_metadata import DEFAULT_STEP_ROUNDS, ScriptMetadata
 
 
 class EpochSchedule:

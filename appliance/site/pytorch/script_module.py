@@ -10,13 +10,13 @@ from torch import Tensor, nn
 from torch.nn.modules.loss import _Loss
 from torch.nn.parallel import DistributedDataParallel
 
+from appliance.aggregation.script_metadata import digest_value
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns, as_list, select_tensors
 from appliance.site.pytorch.empty_ranges import Range, decode_empty_ranges, encode_empty_ranges, find_empty_ranges
 from appliance.site.pytorch.module_loading import load_entries
 from appliance.site.pytorch.quantized_layers import find_quantized_keys, is_packed
 from appliance.site.pytorch.tensor_checksums import plain_tensors
-from appliance.site.script_metadata import digest_value
 from appliance.site.wrapped_tensors import inner_tensors
 
 LAZY_LAYER = "lazy-layer"

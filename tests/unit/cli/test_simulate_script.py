@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from appliance.aggregation.script_metadata import DEFAULT_STEP_ROUNDS
 from appliance.cli.main import main
 from appliance.common.errors import ConfigurationError
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.study import Study
-from appliance.site.script_metadata import DEFAULT_STEP_ROUNDS
 from appliance.study_setup.study_file import load_study, read_initial_model
 
 pytestmark = pytest.mark.slow
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 SCRIPT = """\
 import json
 import numpy as np
-from appliance.site.script_metadata import ScriptMetadata
+from appliance.aggregation.script_metadata import ScriptMetadata
 from p2pfl_node import Site
 
 site = Site()

@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch import nn
 
+from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata, digest_value
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
 from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.batch_stream import BatchStream
 from appliance.site.pytorch.kept_state import KeptObjects
 from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
-from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata, digest_value
 from appliance.site.work import Work
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import OneSiteStudy, stepping

@@ -13,11 +13,11 @@ from torch.nn.functional import mse_loss
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from appliance.aggregation.model_description import read_description
+from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Privacy
 from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
-from appliance.site.script_metadata import SCRIPT_EPOCHS_KEY
 from p2pfl_node import federate
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.one_site_study import OneSiteStudy, stepping

@@ -6,10 +6,10 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.site.own_model import OWN_MODEL_VARIABLE
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.site.work_orders import FinalModel
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import OneSiteStudy

@@ -9,13 +9,13 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.jobs.simulation.kept_results import _state_dict as export
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.pytorch.averaged_masks import AVERAGED_MASK
 from appliance.site.pytorch.script_module import LAZY_LAYER, UNSHARED_STATE
 from appliance.site.pytorch.state_checks import CHANGED_TENSORS
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.exported_model import to_initial_model
 from p2pfl_node import federate
 from tests.unit.site.two_site_study import TwoSiteStudy

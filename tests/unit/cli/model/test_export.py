@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch import nn
 
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays, state_name
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
@@ -32,7 +33,6 @@ from appliance.sdk.node import Node
 from appliance.site.own_model import BASE_KEY
 from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.script_module import ScriptModule
-from appliance.site.script_metadata import ScriptMetadata
 from appliance.study_setup.study_file import read_initial_model
 from appliance.trainer.export.onnx_model import _open_session
 from appliance.trainer.export.synthetic_task import create_synthetic_task
