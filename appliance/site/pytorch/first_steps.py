@@ -39,8 +39,8 @@ class FirstSteps:
         self._earlier_step_length = earlier_step_length
 
         self._latest = start.base
-        self._base = np.concatenate(start.base)
-        self._gaps = [np.concatenate(each) - self._base for each in start.earlier]
+        self._base = start.base
+        self._gaps = [np.concatenate(each) - np.concatenate(start.base) for each in start.earlier]
         self._lengths: list[float] = []
         self._first_step: tuple[Sample, str] | None = None
         self._looks = 0
@@ -85,12 +85,15 @@ class FirstSteps:
         if self._depth == 1 and not self._is_over:
             self._look_between_steps()
             self._copies.before_step(optimizer, self._latest)
-            if not self._has_stepped and self._has_earlier_weights():
-                self._blame("before its first step, the model was overwritten with a copy of its weights")
+            if not self._has_stepped:
+                self._judge_start()
 
-    def _has_earlier_weights(self) -> bool:
-        change = np.concatenate(self._latest) - self._base
-        return any(gap.any() and np.array_equal(change, gap) for gap in self._gaps)
+    def _judge_start(self) -> None:
+        """Judge what has happened to the global model before the first step."""
+        self._blame_holder(self._copies.find_averaged(self._base, self._latest))
+        change = np.concatenate(self._latest) - np.concatenate(self._base)
+        if any(gap.any() and np.array_equal(change, gap) for gap in self._gaps):
+            self._blame("before its first step, the model was overwritten with a copy of its weights")
 
     def _after_step(self, optimizer: Optimizer) -> None:
         self._depth = max(self._depth - 1, 0)
@@ -141,7 +144,7 @@ class FirstSteps:
 
     def _blame_holder(self, holder: object | None) -> None:
         if holder is not None:
-            self._blame(f"the model was overwritten with a copy of its weights that {_describe(holder)} holds")
+            self._blame(f"the model took its weights from a copy that {_describe(holder)} holds")
 
     def _look(self) -> Sample | None:
         """Return the change since the last look; None if there is none, or if it can't be told."""

@@ -104,8 +104,8 @@ class StartingWeights:
 
     def _fail(self, culprit: str) -> NoReturn:
         remedy = (
-            "pass federate a function as after_load=, which copies the model's weights into that copy. With master "
-            "weights, that is master.copy_(parameter) for each parameter"
+            "pass federate a function as after_load=, which copies the model's weights into that copy. See "
+            "docs/reference/training-programs.md#verified-facts"
         )
         if self._after_load is not None:
             remedy = "let after_load copy the model's weights into every such copy, in place"

@@ -38,7 +38,12 @@ class StateChecks:
         self._masks = MaskCheck(module)
         self._extra_state = ExtraState(module)
         self._learned_buffers = LearnedBufferCheck(module)
-        self.kept = {"masks": self._masks, "extra state": self._extra_state, "buffers": LocalBuffers(module)}
+        self.kept = {
+            "masks": self._masks,
+            "extra state": self._extra_state,
+            "buffers": LocalBuffers(module),
+            "learned": self._learned_buffers,
+        }
 
     @property
     def has_verdict_to_keep(self) -> bool:

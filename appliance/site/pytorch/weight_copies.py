@@ -115,10 +115,10 @@ class WeightCopies:
         return None
 
     def find_averaged(self, before: list[Sample], after: list[Sample]) -> object | None:
-        """Return the optimizer of a copy of which the model is a moving average; None if there is none."""
+        """Return the holder of a copy with which a move has blended the model; None if there is none."""
         for copy in self._copies:
             move = after[copy.index] - before[copy.index]
-            if copy.is_trained and weight_moves.is_blend(move, self._sample(copy) - before[copy.index]):
+            if weight_moves.is_blend(move, self._sample(copy) - before[copy.index]):
                 return copy.holder
         return None
 

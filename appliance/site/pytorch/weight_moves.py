@@ -74,7 +74,7 @@ def is_trained_copy(copy: tuple[Vector, Vector], weights: tuple[Vector, Vector])
     old_weights, new_weights = weights
     change = new_copy - old_copy
     is_momentum = cosine(new_weights - old_weights, new_copy) < -_MIN_COSINE  # it resembles weights that shrink
-    is_record = any(cosine(change, each - old_copy) >= _MIN_COSINE for each in weights)  # a snapshot or an average
+    is_record = any(cosine(change, each - old_copy) >= _MIN_JUMP_COSINE for each in weights)  # a snapshot or an average
     return bool(change.any()) and not is_momentum and not is_record
 
 
