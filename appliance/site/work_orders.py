@@ -205,13 +205,13 @@ class ProgramAdvance(Struct, frozen=True):
 
     Attributes:
         count: differs from that of the previous advance.
-        round: the work's ``study_round``; None if it precedes the rounds, or if the node does not know the work.
+        passed_rounds: how often the program has gone on to another round. It may also wait after it has submitted.
         has_trained: whether the program has taken a step in this work, or reported a progress above 0.
     """
 
     count: int
     study: Digest
-    round: int | None
+    passed_rounds: int
     has_trained: bool
 
 

@@ -1,5 +1,6 @@
 """The latest advance of a site's programs, by which the trainer tells a slow program from one that hangs."""
 
+from appliance.node.api.programs import Caller
 from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
 from appliance.site.work_orders import ProgramAdvance, WorkOrder
 
@@ -13,9 +14,17 @@ class ProgramAdvances:
         self.latest: ProgramAdvance | None = None
         self._orders: dict[int, WorkOrder] = {}
         self._fractions: dict[int, float] = {}
+        self._program: Caller | None = None
+        self._round: int | None = None
+        self._passed_rounds = 0
+        """Counted here, because a round may be shorter than the time between two looks of the trainer."""
 
-    def on_claimed(self, order: WorkOrder) -> None:
+    def on_claimed(self, order: WorkOrder, program: Caller) -> None:
         """Remember a work. This is no advance, because a background thread of a hung script may poll."""
+        if program != self._program:
+            self._program = program
+            self._round = None
+            self._passed_rounds = 0
         self._orders[order.number] = order
         _forget_oldest(self._orders)
 
@@ -30,15 +39,17 @@ class ProgramAdvances:
     def add(self, number: int, current: WorkOrder | None, *, has_trained: bool = False) -> None:
         """Count an advance. A work from before this node's restart is taken for one of the ``current`` study."""
         order = self._orders.get(number)
-        study_round = None
         if order is not None and order.kind not in (INITIAL_MODEL, STATISTICS_ROUND):
-            study_round = order.study_round
+            self._passed_rounds += self._round not in (None, order.study_round)
+            self._round = order.study_round
 
         order = order or current
         if order is None:
             return
         count = 1 if self.latest is None else self.latest.count + 1
-        self.latest = ProgramAdvance(count=count, study=order.study.digest, round=study_round, has_trained=has_trained)
+        self.latest = ProgramAdvance(
+            count=count, study=order.study.digest, passed_rounds=self._passed_rounds, has_trained=has_trained
+        )
 
 
 def _forget_oldest(works: dict[int, WorkOrder] | dict[int, float]) -> None:

@@ -373,7 +373,7 @@ class WorkQueue:
             if self.current is not None:
                 self.current.is_with_trainer = caller.is_trainer
             self.claims += 1
-            self.advances.on_claimed(order)
+            self.advances.on_claimed(order, caller)
             self._unclaimed_since = None
             self._claimed_at = self._clock()
         elif study is None:

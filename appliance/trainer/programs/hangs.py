@@ -55,6 +55,11 @@ class HangWatch:
         """The time since the latest advance if it is long enough to show; otherwise 0."""
         return self._pace.gap_s if self._pace.gap_s >= self._pace.base_limit_s else 0.0
 
+    @property
+    def is_hung(self) -> bool:
+        """Whether the program has exceeded its limit, and was left running."""
+        return self._has_dumped_stacks
+
     def must_restart(self, site: Site, info: SiteInfo, now: float) -> bool:
         """Look at a program that has work. Report any long gap, and return whether to restart the program."""
         if info.work is None:

@@ -46,7 +46,6 @@ class Pace:
         self._deadline_s = deadline_s
         self._is_starting = True
         self._has_trained = False
-        self._round: int | None = None
         self._passed_rounds = 0
         self._warm_up_gap_s = 0.0
 
@@ -85,16 +84,8 @@ class Pace:
         self.gap_s = 0.0
         self._is_starting = is_starting
         if advance is not None:
-            self._follow(advance)
+            self._has_trained |= advance.has_trained
+            self._passed_rounds = max(self._passed_rounds, advance.passed_rounds)
         if self._passed_rounds:
             learned = replace(learned, is_restarted=False)
         self.learned = learned
-
-    def _follow(self, advance: ProgramAdvance) -> None:
-        """Count a round only once the next has begun, because a script may also wait after it has submitted."""
-        self._has_trained |= advance.has_trained
-        if advance.round is None:
-            return
-        if self._round not in (None, advance.round):
-            self._passed_rounds += 1
-        self._round = advance.round

@@ -331,7 +331,8 @@ class ProgramRunner:
                 if is_script and state is LocalStudyState.FINISHED and unneeded_s > HAND_OVER_DELAY_S:
                     return _Outcome.OUTLASTS_STUDY
                 grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
-                if state is LocalStudyState.REFUSED or unneeded_s > grace_s:
+                is_paused_while_hung = hangs.is_hung and state is LocalStudyState.INACTIVE
+                if state is LocalStudyState.REFUSED or is_paused_while_hung or unneeded_s > grace_s:
                     return _Outcome.UNNEEDED
 
     def _find_settings(self, program: Program) -> SiteSettings | None:

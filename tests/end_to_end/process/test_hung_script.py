@@ -1,6 +1,7 @@
 """A bundle's script on real nodes, which hangs or only waits."""
 
 import contextlib
+import os
 
 import pytest
 
@@ -62,6 +63,20 @@ for work in Site().work(initial={"w": np.zeros(2)}):
         threading.Event().wait()
     work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
 """
+HANGS_TWICE = """\
+import os, threading
+import numpy as np
+from p2pfl_node import Site
+
+for work in Site().work(initial={"w": np.zeros(2)}):
+    if work.study_round == 2 and "node0" in os.getcwd():
+        with open("hangs", "a") as file:
+            print(os.getpid(), file=file)
+        if len(open("hangs").readlines()) <= 2:
+            work.progress(0.5)
+            threading.Event().wait()
+    work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0})
+"""
 
 
 @pytest.mark.release
@@ -107,3 +122,25 @@ def test_scripts_that_wait_or_spin_or_block_beside_a_tracker_are_each_restarted_
         assert {model.updates for model in cluster["node0"].lineage()[1:]} == {3}
         starts = [len((workspace(cluster, "ways", node) / "starts").read_text()) for node in cluster.nodes]
         assert starts == [2, 2, 2]
+
+
+@pytest.mark.release
+def test_short_pause_restarts_a_script_that_hangs_again(tmp_path):
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "train.py").write_text(HANGS_TWICE)
+    with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        cluster.run("study", "new", "twice", "--bundle", source, "--task", "train.py")
+        edit(cluster, "twice", last=2, deadline_s=6.0)
+        cluster.run("study", "start", "twice.toml")
+
+        until(lambda: "hang" in cluster["node0"].status().fault_areas, "the first hang", within_s=100)
+        log = workspace(cluster, "twice", "node0") / "program-output.log"
+        until(lambda: log.read_text().count("The program hangs") >= 2, "the second hang", within_s=100)
+        cluster.run("study", "pause", "twice")
+        pid = log.with_name("hangs").read_text().split()[-1]
+        until(lambda: not os.path.exists(f"/proc/{pid}"), "the script's end", within_s=8)
+        cluster.run("study", "resume", "twice")
+        cluster.wait_state("twice", "finished")

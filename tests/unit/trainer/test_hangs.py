@@ -49,6 +49,7 @@ class Site:
         return [(bool(body["text"]), body["stalled_s"]) for route, body in self.reports if route == "hang"]
 
     def start(self):
+        self.caller = object()
         self.watch = HangWatch(self.program, self.directory, self.info, self.now)
 
     def look(self):
@@ -65,7 +66,7 @@ class Site:
 
     def attempt(self, number, events):
         order = Mock(number=number, study=STUDY, kind=TRAINING_ROUND, study_round=number)
-        self.advances.on_claimed(order)
+        self.advances.on_claimed(order, self.caller)
         self.info = replace(self.info, work=number, claims=self.info.claims + 1)
         self.advances.on_progress(number, 0.0, order)
         self.look()
@@ -144,6 +145,15 @@ def test_program_that_waits_beyond_its_limit_is_restarted_at_most_once(site, rou
 def test_program_that_stops_advancing_is_restarted(site, rounds, expected):
     assert site.run(*rounds, retry=STEPS) == [expected]
     site.program.dump_stacks.assert_called_once()
+
+
+def test_round_counts_although_the_trainer_has_not_seen_it(site):
+    site.start()
+    order = Mock(number=1, study=STUDY, kind=TRAINING_ROUND, study_round=1)
+    site.advances.on_claimed(order, site.caller)
+    site.advances.add(1, order)
+    site.attempt(2, [FOREVER])
+    assert site.restarts == [(2, 200)]
 
 
 def test_each_round_may_have_a_restart_for_a_real_hang(site):
