@@ -1,7 +1,7 @@
 """Ten ways to train on a GPU, each a few lines around one small network. The tests import them.
 
 ``verify-on-gpu`` runs this file as a study's script, with a recipe's name as its argument. So it imports nothing from
-the tests, and the further libraries by their names, which keeps ``study new`` from recording them as packages.
+the tests, and a further library only in the recipe that needs it.
 """
 
 import os
