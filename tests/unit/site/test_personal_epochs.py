@@ -98,6 +98,19 @@ def test_both_models_have_the_accuracy_of_the_scores_as_the_rounds_do(tmp_path, 
         assert metrics.own == {"script accuracy": 0.25, "script auroc": 0.5}
 
 
+def test_statistics_that_evaluate_writes_reach_neither_the_study_nor_the_own_model(tmp_path):
+    script = Script()
+
+    def evaluate():
+        script.model[1].running_mean += 1
+        return {"val_loss": script.loss()}
+
+    script.evaluate = evaluate
+    with OneSiteStudy(tmp_path, [1, 2, 3]).running() as study:
+        script.run(**study.arguments)
+    assert_same_model(script, Script().run())
+
+
 def test_alone_the_argument_changes_nothing():
     assert_same_model(Script().run(personal_epochs=9), Script().run(personal_epochs=0))
 
