@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import os
 from collections.abc import Mapping
 from typing import Annotated, Any
 
@@ -91,7 +90,7 @@ def _to_plain(name: str, value: Any) -> object:
         return int(value)
     if value is None or isinstance(value, int | float | str):
         return value
-    if isinstance(value, os.PathLike):
+    if hasattr(value, "__fspath__"):
         return str(value)
     if isinstance(value, list | tuple | range):
         return [_to_plain(name, item) for item in value]
