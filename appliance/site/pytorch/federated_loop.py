@@ -9,12 +9,11 @@ from typing import Any
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from appliance.aggregation.script_metadata import ScriptMetadata, digest_value
+from appliance.aggregation.script_metadata import digest_value
 from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site.client import Site
 from appliance.site.data_check import await_data_check
-from appliance.site.own_model import PersonalReport
 from appliance.site.payloads import to_count
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
 from appliance.site.pytorch.gradient_scalers import GradientScalers
@@ -22,10 +21,11 @@ from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices, format_names, is_simulated, print_line
 from appliance.site.pytorch.optimizer_state import PendingGradients, find_outside_parameters
-from appliance.site.pytorch.personal_epochs import PersonalSite, Start, leave_own_model
+from appliance.site.pytorch.personal_epochs import leave_own_model
 from appliance.site.pytorch.ranks import Ranks
-from appliance.site.pytorch.schedules import EpochSchedule, Schedule
-from appliance.site.pytorch.script_module import LocalTensors, ScriptModule, SharedTensors
+from appliance.site.pytorch.schedules import Schedule
+from appliance.site.pytorch.script_module import LocalTensors, ScriptModule
+from appliance.site.pytorch.site_differences import compare_scripts, report_replaced_buffers
 from appliance.site.pytorch.starting_weights import StartingWeights
 from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.step_watch import StepWatch
@@ -107,8 +107,6 @@ class FederatedLoop:
         self._site: Site | None = None
         self._work: Work | None = None
         """The latest work. It stays None on the other ranks."""
-        self._personal: PersonalSite | None = None
-        """Set on rank 0, if the script has personal epochs."""
         self._own_model_base: str | None = None
         """The global model with which the trainer has last got the tensors of ``local``."""
         self._state_round: int | None = None
@@ -131,9 +129,6 @@ class FederatedLoop:
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:
         """Yield the study's epochs or steps until the study has ended, or else only the first step of each round."""
-        if self._script.personal_epochs and self._ranks.rank == 0:
-            self._personal = PersonalSite(membership)
-
         store = None
         has_trained = False
         for round_ in self._rounds(membership):
@@ -156,18 +151,7 @@ class FederatedLoop:
             numbers = self._schedule.of_round(round_)
             yield from self._train(store, round_, evaluation, numbers, 1 if yields_each_step else len(numbers))
 
-        is_due = self._personal is not None and self._personal.is_due()
-        if self._ranks.broadcast(is_due, bool):
-            yield from self._personalize(membership)
-            return
-
-        self.load_global_model()
-        self._leave_local_layers()
-        if self._personal is not None:
-            print_line("No personal epochs follow: the study was deleted, or this site has not trained in it.")
-            self._personal.forget()
-        if store is not None:
-            store.remove_all()
+        yield from self._finish(membership, store)
 
     def load_global_model(self) -> None:
         """Load the latest global model that this site has received, on all ranks."""
@@ -181,6 +165,17 @@ class FederatedLoop:
         for name in names:
             self._ranks.broadcast_tensor(tensors[name])
         self._start.refresh_copies()
+
+    def _remember_work(self, round_: Round) -> None:
+        """Let a subclass note a work whose model is loaded."""
+
+    def _finish(self, _membership: Membership, store: KeptStateStore | None) -> Iterator[int]:
+        """End the loop after the study, and return any further epochs."""
+        self.load_global_model()
+        self._leave_local_layers()
+        if store is not None:
+            store.remove_all()
+        return iter(())
 
     def _find_unshared_parameters(self, arguments: ScriptArguments) -> list[Tensor]:
         outside = find_outside_parameters(arguments.keep, self._module.parameters())
@@ -199,12 +194,10 @@ class FederatedLoop:
                 yield round_
             return
 
-        has_restarted_after_study = self._personal is not None and self._personal.is_due()
-        works = () if has_restarted_after_study else self._works(membership)
-        for work in works:
+        for work in self._works(membership):
             round_ = Round.of_work(work)
             self._await_data_check(round_)
-            self._compare_scripts(round_.script or self._script)
+            compare_scripts(self._script, round_.script or self._script, self._notices)
             if self._script.local and work.study["initial"]:
                 self._notices.add(
                     "initial-local",
@@ -260,21 +253,6 @@ class FederatedLoop:
             )
             work.fail(problem)
             raise OperatorError(problem)
-
-    def _compare_scripts(self, starting: ScriptMetadata) -> None:
-        """Name the differences to the starting site that don't stop this site."""
-        if starting.labels and self._script.labels not in ("", starting.labels):
-            self._notices.add(
-                "labels",
-                "this site's label2id differs from the starting site's, so the sites may number their classes "
-                "differently. Give all sites the same labels, in the same order",
-            )
-        if keys := sorted(starting.same.keys() ^ self._script.same.keys()):
-            self._notices.add(
-                "same",
-                f"only one of this site and the starting site has {format_names(keys)} in same=, so the values are "
-                "not compared. Run the same script at all sites",
-            )
 
     def _restore_state(self, store: KeptStateStore, round_: Round) -> None:
         """Give the kept objects their latest state from before this round, so a repeated round steps nothing twice."""
@@ -338,10 +316,6 @@ class FederatedLoop:
         if not self._ranks.all(not self._state_checks.has_undone_writes):
             self.load_global_model()  # a layer that initializes itself may have set its parameters too
 
-    def _evaluate_own_model(self) -> Evaluation:
-        with self._state_checks.undoing_writes():
-            return self._evaluator.run()
-
     def _evaluate_only(self, round_: Round) -> None:
         # A restart can add or omit a preliminary evaluation, so it must not step a scheduler.
         undoing = self._kept.unchanged() if round_.is_preliminary else contextlib.nullcontext()
@@ -362,94 +336,6 @@ class FederatedLoop:
             leave_own_model(self._module, self._work)
             self._own_model_base = self._work.base
 
-    def _remember_work(self, round_: Round) -> None:
-        if self._personal is None or self._work is None or round_.is_preliminary:
-            return
-        if round_.trains or self._personal.is_pending:
-            self._personal.remember(self._work)
-
-    def _personalize(self, membership: Membership) -> Iterator[int]:
-        """Yield the personal epochs. Every start takes the same steps, so a restart does not change the result."""
-        start = None
-        advances: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
-        if self._personal is not None:
-            start, self._work = self._personal.fetch_start()
-            advances = self._personal.showing_advances()
-        start = self._ranks.broadcast(start, Start)
-        assert start is not None, "rank 0 has one"  # noqa: S101 - otherwise a bug
-        assert isinstance(self._schedule, EpochSchedule), "see federate"  # noqa: S101 - otherwise a bug
-
-        with advances:
-            store = KeptStateStore(membership.state_directory(start.round, self._ranks), self._kept)
-            saved_round = max(self._ranks.intersect(store.rounds()), default=None)
-            if saved_round is None:
-                raise OperatorError(f"the personal epochs can't begin, because {store.directory} has lost its state")
-            store.restore(saved_round)
-            self.load_global_model()
-
-            trained_rounds = saved_round if start.trained_rounds is None else start.trained_rounds
-            epochs, note = self._schedule.personal(start.round, trained_rounds)
-            if note and self._ranks.rank == 0:
-                print_line(f"Note on the personal epochs: {note}.")
-            if epochs:
-                before = self._evaluate_own_model()
-                yield from self._train_personal_epochs(store, epochs)
-                self._compare_models(start, before, note)
-            self._finish_personal_epochs(store, has_own_model=bool(epochs or self._script.local))
-
-    def _train_personal_epochs(self, rounds_store: KeptStateStore, epochs: range) -> Iterator[int]:
-        """Yield the epochs that no earlier start has finished. The state after each includes the model."""
-        kept = self._kept.extended({"model": SharedTensors(self._module)})
-        store = KeptStateStore(rounds_store.directory / "personal", kept)
-        done = max(self._ranks.intersect(store.rounds()), default=0)
-        if done:
-            store.restore(done)
-
-        for count, epoch in enumerate(epochs[done:], start=done + 1):
-            if self._personal is not None:
-                self._personal.require_consent()
-                self._personal.advance()
-            self._start.refresh_copies()  # as after a restart, which loads the previous epoch's model
-            self._state_checks.before_training()
-            with self._gradients.watching():
-                yield epoch
-            self._state_checks.after_training()
-
-            if epoch != epochs[-1]:
-                self._evaluate_own_model()  # as between rounds, because it may step a scheduler
-            store.save(count)
-            self._ranks.barrier()
-            store.remove_except(count)
-
-    def _compare_models(self, start: Start, before: Evaluation, note: str) -> None:
-        after = self._evaluate_own_model()
-        if self._personal is None or self._work is None or not after.metrics:
-            return
-
-        before = before.as_in_study(self._work)
-        after = after.as_in_study(self._work)
-        if not is_simulated():
-            print_line(f"global model: {before}")
-            print_line(f"personalized model: {after}")
-        report = PersonalReport(
-            model=start.model,
-            samples=self._evaluator.samples,
-            before=dict(before.metrics),
-            after=dict(after.metrics),
-            note=note,
-        )
-        self._personal.report(report)
-
-    def _finish_personal_epochs(self, store: KeptStateStore, *, has_own_model: bool) -> None:
-        """Remove the state, unless the trainer does that once it has stored the model."""
-        is_left_to_trainer = False
-        if has_own_model and self._work is not None:
-            is_left_to_trainer = leave_own_model(self._module, self._work)
-        if self._personal is not None and not is_left_to_trainer:
-            self._personal.forget()
-        if not self._ranks.broadcast(is_left_to_trainer, bool):
-            store.remove_all()
-
     def _train(
         self, store: KeptStateStore, round_: Round, evaluation: Evaluation, numbers: range, stride: int
     ) -> Iterator[int]:
@@ -469,9 +355,10 @@ class FederatedLoop:
         if self._ranks.all(failure is not None) and failure is not None:
             self._fail_without_step(store, round_, failure)
             return
-        if self._own_buffers:
-            self._report_replaced_buffers()
-            self._own_buffers = {}
+        if self._own_buffers and self._work is not None:
+            trained = self._module.copy_statistics()
+            report_replaced_buffers(self._own_buffers, self._work.state_dict(), trained, self._notices)
+        self._own_buffers = {}
 
         # Saved first, because the node does not ask again for a round whose update it has.
         store.save(round_.number)
@@ -492,30 +379,6 @@ class FederatedLoop:
             self._work.fail(failure)
             if not is_simulated():
                 print_line(f"Round {round_.number} sends nothing, because {failure}.")
-
-    def _report_replaced_buffers(self) -> None:
-        """Name the constants in which sites differ, because they may come from a site's data."""
-        if self._work is None:
-            return
-
-        global_model = self._work.state_dict()
-        names = []
-        for name, trained in self._module.copy_statistics().items():
-            own = self._own_buffers[name]
-            if own.shape != trained.shape or not trained.equal(global_model[name].float()):
-                continue
-            is_blank = own.isinf().all() or own.eq(0).all() or own.eq(1).all()  # as statistics begin
-            if is_blank:
-                continue
-            if not own.allclose(trained, rtol=1e-3, atol=1e-4):  # aggregation rounds equal values too
-                names.append(name)
-
-        if names:
-            self._notices.add(
-                "replaced-buffers",
-                f"the global model has replaced this site's values of the buffers {format_names(names)}, which "
-                f'training does not change. If one comes from a site\'s data, keep it there with local=["{names[0]}"]',
-            )
 
     def _must_end(self, fraction_done: float) -> bool:
         """Report the progress, and return whether the node no longer needs this work."""

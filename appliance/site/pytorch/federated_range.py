@@ -14,6 +14,7 @@ from appliance.site.pytorch.evaluation import Evaluate
 from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
 from appliance.site.pytorch.membership import find_membership
 from appliance.site.pytorch.notices import Notices
+from appliance.site.pytorch.personal_loop import PersonalLoop
 from appliance.site.pytorch.private_loop import PrivateLoop
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule, StepSchedule
 
@@ -106,6 +107,8 @@ def federate(
     loop: FederatedLoop
     if is_private_process():
         loop = PrivateLoop(model, evaluate, arguments, schedule)
+    elif personal_epochs:
+        loop = PersonalLoop(model, evaluate, arguments, schedule, Notices())
     else:
         loop = FederatedLoop(model, evaluate, arguments, schedule, Notices())
 
