@@ -95,14 +95,14 @@ class BufferSnapshot:
         if present is None or is_blank or before.allclose(present.to(before), rtol=1e-3, atol=1e-4):
             return  # a cache is computed again, and aggregation rounds equal values too
 
-        for prefix in _enclosing_prefixes(name):
-            if prefix in self._layers and (flag := _find_raised_flag(self._flags[prefix], self._layers[prefix])):
-                raise OperatorError(
-                    f"evaluate has initialized the buffer {name} over the global model's values, as each restart "
-                    f"would, because the flag {prefix}{flag} is not in the state dict",
-                    kind=UNSHARED_STATE,
-                    remedy="keep the flag in a buffer, or register a cache with persistent=False",
-                )
+        prefix = name.removesuffix(saved.attribute)
+        if flag := _find_raised_flag(self._flags[prefix], saved.layer):
+            raise OperatorError(
+                f"evaluate has initialized the buffer {name} over the global model's values, as each restart would, "
+                f"because the flag {prefix}{flag} is not in the state dict",
+                kind=UNSHARED_STATE,
+                remedy="keep the flag in a buffer, or register a cache with persistent=False",
+            )
 
 
 def _enclosing_prefixes(name: str) -> list[str]:

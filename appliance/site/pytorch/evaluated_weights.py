@@ -21,6 +21,7 @@ from appliance.site.pytorch.weight_samples import (
     find_trained_weights,
     match_rounded,
     name_parameters,
+    take_samples,
 )
 from appliance.system.steps import has_compiled
 
@@ -31,7 +32,8 @@ _AVERAGE_REMEDY = (
     "To validate and export a moving average, pass it inside the model, as in nn.ModuleDict({'network': network, "
     "'average': average})"
 )
-_SPOILING_FACTOR = 2.0
+_SPOILING_FACTOR = 10.0
+"""Random signs alone may give a lower loss than a global model has at a site whose data differs."""
 
 _Layout = tuple[tuple[str, tuple[int, ...]], ...]
 """The names and shapes of a module's parameters."""
@@ -56,6 +58,7 @@ class EvaluatedWeights:
     """
 
     def __init__(self, module: ScriptModule, keep: Sequence[Any], history: WeightHistory, *, is_thorough: bool) -> None:
+        self._module = module
         self._root = module.root
         self._history = history
         self._is_thorough = is_thorough
@@ -149,17 +152,32 @@ class EvaluatedWeights:
 
         expected = self._expected[positions]
         differs = ~match_rounded(values, expected)
-        if not differs.any():
+        if not differs.any() or self._has_shared_values(parameters, names):
             return _Verdict.EQUAL
 
         is_kept = id(module) in self._kept_ids
         if is_kept and self._history.positions.keys() <= parameters.keys():
             return _Verdict.FROM_SITE
-        if has_compiled() and not is_kept and id(module) not in self._own_paths:
+        is_outside = not is_kept and id(module) not in self._own_paths
+        if is_outside and has_compiled() and self._history.is_as_built(values, positions.tolist()):
             return _Verdict.UNKNOWN  # it may be a reference model, beside a model whose calls can't be seen
 
         is_explained = self._history.explains(values[differs], expected[differs], positions[differs].tolist())
         return _Verdict.FROM_SITE if is_explained else _Verdict.UNKNOWN
+
+    def _has_shared_values(self, parameters: Mapping[str, Tensor], names: list[str]) -> bool:
+        """Return whether the largest parameter has a shared buffer's values, as from an average within the model."""
+        largest = max((parameters[name] for name in names), key=Tensor.numel)
+        buffers = [each for each in self._shared_buffers if each.shape == largest.shape]
+        samples = take_samples([largest, *buffers], self._history.count) if buffers else None
+        if samples is None:
+            return False
+        return any(match_rounded(samples[0], each).all() for each in samples[1:])
+
+    @cached_property
+    def _shared_buffers(self) -> list[Tensor]:
+        tensors = self._module.tensors()
+        return [tensors[name] for name in self._module.statistics if name in tensors]
 
     @cached_property
     def _own_paths(self) -> dict[int, str]:

@@ -355,6 +355,7 @@ class FederatedLoop:
         if self._ranks.all(failure is not None) and failure is not None:
             self._fail_without_step(store, round_, failure)
             return
+        self._state_checks.require_undone_buffers_trained()
         if self._own_buffers and self._work is not None:
             trained = self._module.copy_statistics()
             report_replaced_buffers(self._own_buffers, self._work.state_dict(), trained, self._notices)

@@ -34,6 +34,9 @@ class StateChecks:
         self._shapes = {name: tensor.shape for name, tensor in tensors.items() if name not in module.frozen}
         self._frozen_before: dict[str, Checksum] = {}
         self.has_undone_writes = False
+        self._undone: list[str] = []
+        floating = [name for name in module.statistics if tensors[name].is_floating_point()]
+        self._built_buffers = {name: compute_checksum(tensors[name]) for name in floating}
 
         self._masks = MaskCheck(module)
         self._extra_state = ExtraState(module)
@@ -67,6 +70,19 @@ class StateChecks:
         self._extra_state.after_training()
         self._learned_buffers.after_training()
 
+    def require_undone_buffers_trained(self) -> None:
+        """After a round with steps, fail for a buffer that only ``evaluate`` sets, and that an export would lack."""
+        tensors = self._module.tensors()
+        for name in self._undone:
+            if compute_checksum(tensors[name]) == self._built_buffers.get(name):
+                raise OperatorError(
+                    f"only evaluate sets the buffer {name}, and sites don't share what evaluate writes, so the global "
+                    "model and an export would lack its values",
+                    kind=UNSHARED_STATE,
+                    remedy="set it at the end of the loop's body to share it, or keep it at each site with "
+                    f'local=["{name}"]',
+                )
+
     @contextlib.contextmanager
     def evaluating(self, work: Work | None) -> Iterator[None]:
         """Check a work's global model, and the block that evaluates it. Only rank 0 has a work."""
@@ -82,6 +98,7 @@ class StateChecks:
         yield
         written = snapshot.find_written()
         self.has_undone_writes = bool(written)
+        self._undone = written
         if written:
             self._require_same_tensors(self._module.tensors())
             snapshot.restore(written)

@@ -19,6 +19,7 @@ _MIN_VALUES = 16
 """Three earlier models can explain fewer values by accident."""
 _MIN_EXPLAINED_SHARE = 0.4
 _MAX_EXPLAINED_SHARE = 0.9
+_ROUNDING_SHARE = 1e-6
 
 
 class WeightHistory:
@@ -60,6 +61,9 @@ class WeightHistory:
         samples = take_samples(tensors, self.count)
         return None if samples is None else np.concatenate(samples)
 
+    def is_as_built(self, values: Sample, positions: Sequence[int]) -> bool:
+        return self._built is not None and bool(match_rounded(values, self._built[positions]).all())
+
     def explains(self, values: Sample, current: Sample, positions: Sequence[int]) -> bool:
         """Return whether values that differ from the current model's are mostly a mixture of the earlier models.
 
@@ -72,13 +76,20 @@ class WeightHistory:
         if any(match_rounded(values, each).all() for each in earlier):
             return True
 
+        if self._built is not None and _is_multiple(values - self._built[positions], current - self._built[positions]):
+            return False  # a merge of the current model with the pretrained one
+
         gaps = [each - current for each in earlier if not match_rounded(each, current).all()]
-        if not gaps:
+        if not gaps or _is_multiple(values - current, current):  # as after pruning
             return False
         without_history = _fit_error(values - current, [current])  # clipping shrinks, and so resembles any other model
         with_history = _fit_error(values - current, [current, *gaps])
         needed = np.clip(_MIN_VALUES / len(values), _MIN_EXPLAINED_SHARE, _MAX_EXPLAINED_SHARE)
         return bool(with_history <= (1 - needed) * without_history)
+
+
+def _is_multiple(target: Sample, vector: Sample) -> bool:
+    return len(target) >= _MIN_VALUES and _fit_error(target, [vector]) <= _ROUNDING_SHARE * float(target @ target)
 
 
 def _fit_error(target: Sample, columns: Sequence[Sample]) -> float:

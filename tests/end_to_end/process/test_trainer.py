@@ -40,7 +40,7 @@ EXPECTED_ERRORS: Mapping[str, str] = {
     "hangs": f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S} s",
     "returns NaN": "training of round 7 diverged (a weight is not finite); "
     "lower training.learning_rate, which is 0.001",
-    "counts too many": "the task reports 1000 correct predictions for 80 samples: "
+    "counts too many": "the task reports 1000 correct predictions for 64 samples: "
     "Faulty.count_correct must return the number of correct predictions in a batch",
 }
 

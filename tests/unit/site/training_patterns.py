@@ -141,6 +141,45 @@ class QuantizedCopy(Plain):
         return self.loss(network)
 
 
+class PrunedCopy(Plain):
+    def validate(self):
+        network = copy.deepcopy(self.model)
+        assign(network.parameters(), [each * (each.abs() > each.abs().median()) for each in network.parameters()])
+        return self.loss(network)
+
+
+class MergedWithPretrained(Plain):
+    def create_optimizer(self):
+        self.pretrained = copy.deepcopy(self.model)
+        return super().create_optimizer()
+
+    def validate(self):
+        network = copy.deepcopy(self.model)
+        for merged, pretrained in zip(network.parameters(), self.pretrained.parameters(), strict=True):
+            merged.lerp_(pretrained, 0.5)
+        return self.loss(network)
+
+
+class AverageInBuffers(Plain):
+    def build(self):
+        model = super().build()
+        for index, parameter in enumerate(model.parameters()):
+            model.register_buffer(f"average{index}", parameter.detach().clone())
+        return model
+
+    def step(self):
+        super().step()
+        for average, parameter in zip(self.model.buffers(), self.model.parameters(), strict=True):
+            average.lerp_(parameter.data, 0.2)
+
+    def validate(self):
+        weights = copy.deepcopy(list(self.model.parameters()))
+        assign(self.model.parameters(), self.model.buffers())
+        loss = self.loss(self.model)
+        assign(self.model.parameters(), weights)
+        return loss
+
+
 class NormalizedForValidation(Plain):
     def validate(self):
         self.model[0].weight.copy_(functional.normalize(self.model[0].weight))
@@ -231,6 +270,14 @@ class AverageWithFewTrainedWeights(ValidatedAverage):
     def create_optimizer(self):
         super().create_optimizer()
         return torch.optim.SGD(self.model[2].parameters(), lr=0.1)
+
+
+class AverageBesideCompiledTraining(ValidatedAverage):
+    def create_optimizer(self):
+        optimizer = super().create_optimizer()
+        self.keep.clear()
+        torch.compile(self.model, backend="eager")
+        return optimizer
 
 
 class SwappedAverage(UnusedAverage):
@@ -594,6 +641,19 @@ class LearnedCenter(Plain):
 
     def loss(self, network, batch=slice(None)):
         return super().loss(lambda rows: network(rows - network.center), batch)
+
+
+class BufferThatOnlyEvaluateSets(Plain):
+    cause = UNSHARED
+
+    def build(self):
+        model = super().build()
+        model.register_buffer("center", torch.zeros(12))
+        return model
+
+    def validate(self):
+        self.model.center.copy_(self.features.mean(0))
+        return self.loss(lambda rows: self.model(rows - self.model.center))
 
 
 class Generated(Plain):
