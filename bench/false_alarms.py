@@ -59,7 +59,7 @@ def run_study(data: Path, seed: int) -> dict[str, object]:
         "sizes": sizes,
         watch: [round(getattr(metrics, watch) or 0, 3) for metrics in curve],
         **msgspec.to_builtins(simulation.events),
-        "column_warnings": checks.column_warnings(study, simulation.initial_model),
+        "column_warnings": checks.column_warnings(study),
         "label_warnings": checks.label_warnings(),
     }
 

@@ -132,7 +132,7 @@ def run_study(data: Path, dataset: str, fault: Fault, defence: str, seed: int) -
         list(simulation.run(ROUNDS, aggregation, checks))
         tester = Simulation(study, [test_set.write(directory / "test")], directory / "tester", site_data.TASKS)
         score = getattr(tester.evaluate(simulation.best_model), watch)
-    warned = sorted({*checks.column_warnings(study, simulation.initial_model), *checks.label_warnings()})
+    warned = sorted({*checks.column_warnings(study), *checks.label_warnings()})
     return {"score": score, **msgspec.to_builtins(simulation.events), "warned": warned}
 
 

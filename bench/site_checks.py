@@ -6,7 +6,7 @@ import operator
 from collections import defaultdict
 from collections.abc import Iterator
 
-from appliance.aggregation.column_statistics import ColumnSums, read_statistics
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.wide_ring import Words
 from appliance.federation.secagg.encoding import LocalResult
@@ -44,9 +44,11 @@ class SiteChecks(SiteBehavior):
     def vector(self, site: str, plan: RoundPlan, chunks: Iterator[Words]) -> Iterator[Words]:
         return self._behavior.vector(site, plan, chunks)
 
-    def column_warnings(self, study: Study, model: bytes) -> list[str]:
+    def column_warnings(self, study: Study) -> list[str]:
         """Return the sites that are warned of a column."""
-        pooled = read_statistics(model)
+        if not self.column_sums:
+            return []
+        pooled = functools.reduce(operator.add, self.column_sums.values()).exact_statistics()
         return [site for site, own in self.column_sums.items() if column_warnings(study, own, pooled, is_included=True)]
 
     def label_warnings(self) -> list[str]:

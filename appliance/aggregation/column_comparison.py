@@ -1,13 +1,16 @@
 """Compares a column at one site with the same column at the other sites.
 
-The other sites' statistics are the pooled total minus this site's part.
+The other sites' statistics are the exact total minus this site's part. A model's rounded statistics are too coarse for
+that subtraction, so they are compared as a whole.
 """
 
+import functools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.scale_rounding import grid_step, round_scale
 from appliance.aggregation.serialization import Array
 from appliance.common.small_counts import MIN_ROWS
 
@@ -33,6 +36,8 @@ class ColumnComparison:
         other_std: an upper bound, which includes the rounding error of the pooled statistics.
         distance: a lower bound on the distance between the means.
         is_binary: whether this site's values are 0 or 1.
+        step: the ``grid_step`` if the other sites' statistics are rounded, or else 0. Their mean may be off by half a
+            step, and their standard deviation smaller by a whole one.
     """
 
     mean: float
@@ -41,6 +46,7 @@ class ColumnComparison:
     other_std: float
     distance: float
     is_binary: bool
+    step: float = 0.0
 
     @property
     def is_shifted(self) -> bool:
@@ -50,26 +56,59 @@ class ColumnComparison:
         A wide deviation is normal for an indicator, and for an event that occurs only at this site.
         """
         is_wide = self.std > _WIDE_SPREAD_RATIO * self.other_std
-        may_be_wide = self.is_binary or self.other_mean == 0
+        is_zero_elsewhere = self.other_mean == 0 and self.step == 0
+        may_be_wide = self.is_binary or is_zero_elsewhere
         if is_wide and not may_be_wide:
             return self.distance > MAX_Z_SCORE * self.other_std
         return self.distance > MAX_Z_SCORE * max(self.std, self.other_std)
+
+    @property
+    def max_z_score(self) -> float:
+        """The distance in the other sites' standard deviations, at the largest that their rounding allows."""
+        if self.other_std == 0:
+            return math.inf if self.distance else 0.0
+        return (self.distance + self.step) / self.min_other_std
+
+    @property
+    def min_other_std(self) -> float:
+        """The smallest standard deviation that is rounded up to ``other_std``."""
+        return max(self.other_std - self.step, self.other_std / 2)
 
 
 def compare_columns(own: ColumnSums, pooled: Array, *, is_included: bool) -> list[ColumnComparison | None]:
     """Compare each column with the other sites'; None for a column with too few values on either side.
 
     Args:
-        pooled: the model's ``ColumnSums.pooled_statistics``.
+        pooled: ``ColumnSums.exact_statistics``, or the statistics that a model holds.
         is_included: whether ``own`` is part of the pooled statistics.
     """
+    by_column = pooled.T.tolist()
+    is_rounded = all(map(_is_on_grid, by_column))
+    compare = _compare_with_rounded if is_rounded else functools.partial(compare_column, is_included=is_included)
+
     comparisons = []
-    for sums, own_statistics, pooled_statistics in zip(own.columns, own.statistics(), pooled.T.tolist(), strict=True):
+    for sums, own_statistics, pooled_statistics in zip(own.columns, own.statistics(), by_column, strict=True):
         _, _, total, squares = sums
         is_binary = total == squares  # 0 and 1 equal their squares
-        comparison = compare_column(own_statistics, pooled_statistics, is_included=is_included, is_binary=is_binary)
-        comparisons.append(comparison)
+        comparisons.append(compare(own_statistics, pooled_statistics, is_binary=is_binary))
     return comparisons
+
+
+def _is_on_grid(statistics: Sequence[float]) -> bool:
+    count, _, mean, std = statistics
+    return all(map(math.isfinite, statistics)) and round_scale(mean, std, count) == (mean, std)
+
+
+def _compare_with_rounded(own: Sequence[float], pooled: Sequence[float], *, is_binary: bool) -> ColumnComparison | None:
+    """Like ``compare_column``, for statistics from ``round_scale``."""
+    comparison = compare_column(own, pooled, is_included=False, is_binary=is_binary)
+    if comparison is None:
+        return None
+
+    count, _, _, std = pooled
+    step = grid_step(std, count)
+    distance = max(comparison.distance - step / 2, 0.0)
+    return replace(comparison, distance=distance, step=step)
 
 
 def compare_column(
@@ -132,14 +171,16 @@ def is_outlying(values: ColumnComparison, logarithms: ColumnComparison | None = 
         return False
 
     # A skewed column in too large a unit is near 0, which is within three standard deviations of the others' mean.
+    # So large a ratio is no effect of rounding, which from here on must not hide the error.
     magnitude = math.hypot(values.mean, values.std)
-    if abs(values.other_mean) < _SCALE_RATIO * magnitude:
+    max_other_mean = abs(values.other_mean) + values.step / 2
+    if max_other_mean < _SCALE_RATIO * magnitude:
         return False
 
     # The others' mean is also far larger if one of them has too small a unit. In that case, their standard deviation
     # grows even more than their mean, so compare the coefficients of variation.
     variation = values.std / abs(values.mean)
-    other_variation = values.other_std / abs(values.other_mean)
+    other_variation = values.min_other_std / max_other_mean
     is_similar = other_variation < _VARIATION_TOLERANCE * min(variation, _MAX_VARIATION)
     z_score = _HEAVY_TAIL_Z_SCORE if variation > _MAX_VARIATION else _MAJORITY_Z_SCORE
-    return is_similar or any(view.distance > z_score * view.other_std for view in views)
+    return is_similar or any(view.max_z_score > z_score for view in views)

@@ -82,7 +82,10 @@ class ColumnCounts:
         )
 
     def pooled_statistics(self) -> Array:
-        """Estimate ``ColumnSums.pooled_statistics``. A column whose counts are lost in the noise has no values."""
+        """Estimate ``ColumnSums.exact_statistics``. A column whose counts are lost in the noise has no values.
+
+        The noise hides each row, so these statistics need no rounding.
+        """
         sigma = math.sqrt(max(self.variance, 1))
         pooled = np.zeros((4, self.columns), np.float32)
         for column, counts in zip(self.counted_columns, self.counts.astype(np.float64), strict=True):
@@ -94,7 +97,7 @@ class ColumnCounts:
                 pooled[:, self.logarithms + column] = _statistics(_signed_logarithm(whole), missing)
 
         if self.bounded != ColumnSums.zeros(1):
-            pooled[:, -1:] = self.bounded.pooled_statistics()
+            pooled[:, -1:] = self.bounded.exact_statistics()
         return pooled
 
 
@@ -114,6 +117,13 @@ def add_column_reports(empty: ColumnReport, reports: Iterable[object]) -> Column
     if isinstance(empty, ColumnSums):
         return sum((report for report in reports if isinstance(report, ColumnSums)), start=empty)
     return sum((report for report in reports if isinstance(report, ColumnCounts)), start=empty)
+
+
+def encode_exact_statistics(total: ColumnReport) -> bytes:
+    """Return ``ColumnTotals.content`` for the total of a round; empty for noisy counts."""
+    if not isinstance(total, ColumnSums):
+        return b""
+    return total.exact_statistics().astype("<f4").tobytes()
 
 
 def _statistics(distribution: Distribution, missing: float) -> tuple[float, float, float, float]:

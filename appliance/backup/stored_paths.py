@@ -90,7 +90,7 @@ STORED_PATHS = (
     StoredPath("state/overlaps", "whether validation rows trained a model", Merge(merge_overlaps)),
     StoredPath("state/epsilons", "the epsilons that a study's code has reported", Merge(merge_reported_epsilons)),
     StoredPath("state/data-reports", "the trainer's reports on the data", Replace()),
-    StoredPath("state/column-sums", "this site's column statistics", Replace()),
+    StoredPath("state/column-sums", "this site's column statistics, and the exact ones of all sites", Replace()),
     StoredPath("state/value-counts", "comparisons of this site's values", Replace()),
     StoredPath("state/judgements", "this site's latest evaluations", Replace()),
     StoredPath("state/residuals", "the residuals of regression models", Replace()),

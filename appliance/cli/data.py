@@ -14,6 +14,7 @@ from appliance.cli.shared.model_options import choose_study, study_option
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
@@ -124,7 +125,8 @@ def statistics(file: Path, study: str | None) -> None:
     """Show statistics of the numeric columns, pooled across all sites.
 
     They are computed from the sums that each site reports in the statistics round, before training starts. No site
-    reports a sum of fewer than 10 values.
+    reports a sum of fewer than 10 values. All figures are rounded, as the model holds them, so that two studies don't
+    reveal a row.
     """
     api = NodeApi(load(file).state)
     lineage = api.lineage(choose_study(api, study))
@@ -153,9 +155,13 @@ def statistics(file: Path, study: str | None) -> None:
         column_stats.append((target, pooled.T[-1]))
     for name, (count, missing, mean, std) in column_stats:
         label = Text(escape_unprintable(name))
-        columns.add_row(label, f"{count:.0f}", f"{missing:.0f}", _format_number(mean), _format_number(std))
-    click.echo(f"{latest.study}: statistics pooled across all sites")
+        columns.add_row(label, _format_count(count), _format_count(missing), _format_number(mean), _format_number(std))
+    click.echo(f"{latest.study}: approximate statistics, pooled across all sites")
     console().print(columns)
+
+
+def _format_count(count: float) -> str:
+    return f"<{MIN_ROWS}" if count < MIN_ROWS else f"{count:.0f}"
 
 
 def _format_number(value: float) -> str:

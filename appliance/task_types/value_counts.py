@@ -4,7 +4,6 @@ A column's counts begin with its missing values. The counts of the listed values
 values. A number lists 0 and 1.
 """
 
-import math
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -12,14 +11,17 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Array
 from appliance.aggregation.share_comparison import Share, compare_missing, compare_outcome, compare_values
-from appliance.aggregation.trees.binning import split_by_feature
-from appliance.aggregation.trees.forest import Floats, Forest
+from appliance.aggregation.trees.binning import find_cells, split_by_feature
+from appliance.aggregation.trees.forest import Floats, Integers
 from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.data_reports import ValueCounts
 from appliance.task_types.tabular_options import Options
 
 _CHUNK_ROWS = 8192
+_MAX_NOISE_ROWS = 20
+_MAX_NOISE_SHARE = 0.15
+"""The noisy counts of an indicator may miss its number of values by at most so many rows, and this share of them."""
 
 
 def _listed_values(options: Options) -> dict[str, Sequence[str]]:
@@ -83,6 +85,7 @@ def count_total_values(options: Options, totals: CountTotals) -> ValueCounts:
 
     listed = _listed_values(options)
     names = [*options.numbers, *options.categories]
+    indicator_cells = find_cells(base, np.array([0, 1], np.float32))
     counts = {}
     for feature, cell_rows in split_by_feature(base, totals.counts).items():
         name = names[feature]
@@ -91,7 +94,7 @@ def count_total_values(options: Options, totals: CountTotals) -> ValueCounts:
 
         if name in options.numbers:
             missing = cell_rows[0]
-            cells = [missing, *_zeros_and_ones(base, feature, present=rows - missing)]
+            cells = [missing, *_zeros_and_ones(cell_rows, indicator_cells[feature], present=rows - missing)]
         else:
             cells = cell_rows[: 1 + len(listed[name])].tolist()
         counts[name] = _with_remainder(cells, rows)
@@ -101,11 +104,13 @@ def count_total_values(options: Options, totals: CountTotals) -> ValueCounts:
     return counts
 
 
-def _zeros_and_ones(forest: Forest, feature: int, present: float) -> list[float]:
-    """Return the counts of 0 and of 1, if a number's pooled statistics are those of an indicator; otherwise zeros."""
-    _, _, mean, std = forest.pooled[:, feature].tolist()
-    if math.isclose(std * std, mean * (1 - mean), rel_tol=1e-3):
-        return [present * (1 - mean), present * mean]
+def _zeros_and_ones(cell_rows: Floats, cells: Integers, present: float) -> list[float]:
+    """Return the counts in the ``cells`` of 0 and of 1, if they hold all of a number's values; otherwise zeros."""
+    zero_cell, one_cell = cells
+    counts = [float(cell_rows[zero_cell]), float(cell_rows[one_cell])]
+    tolerance = min(_MAX_NOISE_ROWS, _MAX_NOISE_SHARE * present)
+    if zero_cell != one_cell and abs(present - sum(counts)) <= tolerance:
+        return counts
     return [0, 0]
 
 

@@ -137,6 +137,11 @@ def _count_numbers(values: Array, edges: Array) -> Integers:
     return np.append(len(values) - present, cell_rows)
 
 
+def find_cells(forest: Forest, values: Array) -> list[Integers]:
+    """Return, for each numeric feature, the cell in which ``count_rows`` counts each of the values."""
+    return [1 + np.searchsorted(edges, values) for edges in _grids(forest)]
+
+
 def split_by_feature(forest: Forest, counts: Floats) -> dict[int, Floats]:
     """Split a sum of ``count_rows`` into the counts of each feature's cells."""
     sizes = cell_counts(forest)

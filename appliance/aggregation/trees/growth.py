@@ -42,6 +42,8 @@ _WIDTH_PRIOR_ROWS = 100.0
 _COVERAGE_SLOPE = 0.6
 """The slope of the coverage in the logarithm of both widths: between the slopes for normal and for uniform errors."""
 MAX_GAIN = 1e30
+_BASE_STEP = 2.0**-4
+"""The base logits are multiples of this, so that they don't count the rows of a class. The trees learn the rest."""
 
 _Scalar = TypeVar("_Scalar", bound=np.generic)
 
@@ -86,7 +88,8 @@ def base_logits(forest: Forest, class_rows: Floats) -> Array:
     logits = binning.log(frequencies)
     if forest.classes == 2:  # the only output is the log-odds of class 1
         logits = np.diff(logits)
-    return logits.astype(np.float32)
+    rounded: Floats = np.rint(logits / _BASE_STEP) * _BASE_STEP + 0.0  # adding 0 turns -0.0 into 0.0
+    return rounded.astype(np.float32)
 
 
 def _mean_width_change(forest: Forest) -> float:

@@ -58,12 +58,14 @@ class AggregationResult:
         metrics: the base model's metrics, from the updates' evaluation statistics; None if there were none.
         samples: the total number of training samples in an unmasked sum.
         sum_bytes: the size of a sharded masked sum; 0 for any other result.
+        column_totals: ``ColumnTotals.content`` after a statistics round; otherwise empty.
     """
 
     digest: Digest
     metrics: Metrics | None = None
     samples: SampleTotal = 0
     sum_bytes: int = 0
+    column_totals: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -248,7 +248,8 @@ class SealedAggregatorJobs:
             if model is None:
                 return AggregationResult(digest=self._base, metrics=metrics)
             digest = self._models.put(model)
-            return AggregationResult(digest=digest, metrics=metrics)
+            column_totals = self._aggregation.column_totals(self._site_statistics)
+            return AggregationResult(digest=digest, metrics=metrics, column_totals=column_totals)
         finally:
             self._drop_updates()
 

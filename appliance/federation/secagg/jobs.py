@@ -228,6 +228,7 @@ class SecAggJobs:
             counts=result.counts,
             has_invalid_statistics=result.has_invalid_statistics,
             count_totals=result.count_totals,
+            column_totals=result.column_totals,
         )
 
     def _decode(

@@ -1,37 +1,57 @@
 """Retains the statistics that this site has contributed, so that it can compare them with the totals."""
 
+import threading
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from appliance.common.ids import DataName, Digest, Round, StudyName
+from appliance.protocol.messages import ColumnTotals
 from appliance.system.checksummed import read_or_default, write_checksummed
 
 
 class SiteStatistics(Struct, frozen=True, forbid_unknown_fields=True):
-    """This site's encoded ``ColumnSums`` or ``Counts`` of one round."""
+    """This site's encoded ``ColumnSums`` or ``Counts`` of one round.
+
+    Attributes:
+        totals: for column sums, the exact statistics of all sites in that round, once they are known.
+    """
 
     study: StudyName
     study_digest: Digest
     round: Round
     content: bytes
+    totals: ColumnTotals | None = None
 
 
 _decoder = msgspec.msgpack.Decoder(dict[DataName, SiteStatistics])
 
 
 class ColumnSumsStore:
-    """Durably stores the latest column sums of each dataset. One thread may write, and any thread may read."""
+    """Durably stores the latest column sums of each dataset. Any thread may use it."""
 
     _MAGIC = b"p2pfl-node column sums 1\n"
 
     def __init__(self, path: Path) -> None:
         """Load the store from the file at ``path``. Raises StateError."""
         self._path = path
+        self._lock = threading.Lock()
         self.latest: dict[DataName, SiteStatistics] = read_or_default({}, path, self._MAGIC, _decoder.decode)
 
     def put(self, data: DataName, sums: SiteStatistics) -> None:
         """Replace a dataset's sums. Raises StateError if they could only be kept in memory."""
+        with self._lock:
+            self._write(data, sums)
+
+    def add_totals(self, totals: ColumnTotals) -> None:
+        """Store the totals beside this site's sums of the same round, if it has any. Raises StateError like ``put``."""
+        with self._lock:
+            for data, sums in self.latest.items():
+                if sums.round == totals.round and sums.totals != totals:
+                    self._write(data, replace(sums, totals=totals))
+
+    def _write(self, data: DataName, sums: SiteStatistics) -> None:
         self.latest = {**self.latest, data: sums}
         write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(self.latest))

@@ -16,6 +16,7 @@ from appliance.protocol.data_descriptions import (
 )
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
+    ColumnTotals,
     EnvelopeMessage,
     Extension,
     ForwardedReply,
@@ -166,6 +167,7 @@ MESSAGES: dict[str, list[Message]] = {
         SharesMissing(term=3, round=7, roster=SECRET, missing=("node4",)),
         SelfMaskSeeds(SECRET, b"sealed"),
         Revocations(b"list"),
+        ColumnTotals(round=7, model=DIGEST, content=bytes(16)),
         UpdateReady(term=3, round=7, report=REPORTS["node0"]),
         UpdateReady(term=3, round=7, question=QUESTION),
         MaskedRanges(SECRET, b"numbers"),

@@ -26,16 +26,16 @@ sites = st.lists(
 )
 
 
-def pooled_statistics(*tables: Site) -> NDArray[np.float32]:
+def exact_statistics(*tables: Site) -> NDArray[np.float32]:
     """Return the statistics computed from the sites' encoded sums."""
     reported = [ColumnSums.parse(ColumnSums.from_table(table).encode(), table.shape[1]) for table in tables]
-    return sum(reported, start=ColumnSums.zeros(tables[0].shape[1])).pooled_statistics()
+    return sum(reported, start=ColumnSums.zeros(tables[0].shape[1])).exact_statistics()
 
 
 @pytest.mark.slow
 @given(sites)
 def test_summed_statistics_match_numpy_on_pooled_rows(tables: list[Site]) -> None:
-    for column, result in enumerate(pooled_statistics(*tables).T):
+    for column, result in enumerate(exact_statistics(*tables).T):
         site_columns = [table[:, column].astype(np.float64) for table in tables]
         reported = [present for part in site_columns if len(present := part[~np.isnan(part)]) >= MIN_ROWS]
         present = np.concatenate([*reported, []])
@@ -50,7 +50,7 @@ def test_summed_statistics_match_numpy_on_pooled_rows(tables: list[Site]) -> Non
 @pytest.mark.parametrize("scale", [1e-8, 1e-4, 1.0, 1e9, 1e15])
 def test_mean_and_std_are_accurate_for_tiny_and_huge_values(scale: float) -> None:
     column = (np.random.default_rng(0).normal(3.0, 1.0, (1000, 1)) * scale).astype(np.float32)
-    assert pooled_statistics(column[:300], column[300:])[2:, 0] == pytest.approx([3.0 * scale, scale], rel=0.1)
+    assert exact_statistics(column[:300], column[300:])[2:, 0] == pytest.approx([3.0 * scale, scale], rel=0.1)
 
 
 def test_column_with_fewer_than_ten_values_is_reported_as_missing() -> None:
@@ -64,7 +64,7 @@ def test_column_with_fewer_than_ten_values_is_reported_as_missing() -> None:
 
 def test_non_finite_and_out_of_range_values_count_as_missing() -> None:
     column = np.array([[5.0]] * 20 + [[np.inf], [-np.inf], [3e38], [np.nan]], np.float32)
-    assert pooled_statistics(column)[:, 0].tolist() == [20, 4, 5, 0]
+    assert exact_statistics(column)[:, 0].tolist() == [20, 4, 5, 0]
 
 
 def test_encoded_length_does_not_depend_on_values() -> None:
@@ -116,7 +116,7 @@ def test_most_extreme_accepted_sums_give_finite_statistics() -> None:
 def test_model_with_column_statistics_needs_no_statistics_round() -> None:
     layout = (TensorLayout("0.pooled", "F32", (4, 1)), TensorLayout("1.weight", "F32", (1,)))
     initial = serialize({"0.pooled": np.zeros((4, 1), np.float32), "1.weight": np.ones(1, np.float32)}, layout)
-    present = pooled_statistics(np.arange(20, dtype=np.float32)[:, None])
+    present = exact_statistics(np.arange(20, dtype=np.float32)[:, None])
     assert columns_to_report(initial) == 1
     assert columns_to_report(with_statistics(initial, present)) == 0
     assert columns_to_report(serialize({"1.weight": np.ones(1, np.float32)}, layout[1:])) == 0

@@ -94,7 +94,7 @@ async def test_statistics_prints_pooled_column_statistics(folder: Path) -> None:
     title, headings, _, *columns = _lines(await _statistics(folder, {"0.pooled": pooled}))
     assert title[0] == "loans:"
     assert headings == ["column", "count", "missing", "mean", "std"]
-    assert columns == [["income", "900", "0", "51234", "9876.5"], ["debt", "880", "20", "8", "2"]], "no logarithms"
+    assert columns == [["income", "900", "<10", "51234", "9876.5"], ["debt", "880", "20", "8", "2"]], "no logarithms"
 
 
 async def test_statistics_fails_before_statistics_round_or_without_numeric_columns(folder: Path) -> None:

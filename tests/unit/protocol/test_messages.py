@@ -14,6 +14,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.protocol import messages
 from appliance.protocol.messages import (
+    ColumnTotals,
     EnvelopeMessage,
     ForwardedReply,
     ForwardedRequest,
@@ -117,6 +118,7 @@ mesh = st.one_of(
     st.builds(SharesMissing, numbers, numbers, keys, name_lists),
     st.builds(SelfMaskSeeds, keys, blobs),
     st.builds(Revocations, blobs),
+    st.builds(ColumnTotals, numbers, digests, blobs),
 )
 statements = st.one_of(
     st.builds(LeaderKeyAnnouncement, texts, names, numbers, identifiers, public_keys),

@@ -45,7 +45,8 @@ def test_aggregator_writes_pooled_column_statistics_into_model(pair: Pair) -> No
     assert [name for name in after if not np.array_equal(after[name], before[name])] == ["0.pooled"]
     local_sums = pair.trainer.column_sums()
     assert np.array_equal(after["0.pooled"], (local_sums + ColumnSums.from_table(others)).pooled_statistics())
-    assert after["0.pooled"][0].tolist() == [local_sums.columns[0][0] + 40] * 2
+    exact = np.frombuffer(result.column_totals, "<f4").reshape(4, 2)
+    assert exact[0].tolist() == [local_sums.columns[0][0] + 40] * 2
     assert (columns_to_report(base), columns_to_report(model)) == (2, 0)
 
 

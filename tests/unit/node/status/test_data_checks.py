@@ -35,7 +35,7 @@ def sums_of(values: Values) -> ColumnSums:
 
 def warned(sites: Sequence[Values]) -> list[int]:
     sums = [sums_of(values) for values in sites]
-    pooled = sum(sums[1:], sums[0]).pooled_statistics()
+    pooled = sum(sums[1:], sums[0]).exact_statistics()
     comparisons = (compare_columns(own, pooled, is_included=True) for own in sums)
     return [site for site, (values, logs) in enumerate(comparisons) if values and is_outlying(values, logs)]
 
@@ -77,11 +77,48 @@ def test_columns_with_too_few_values_are_not_compared() -> None:
 def test_site_outside_total_is_compared_with_whole_total(is_included: bool) -> None:
     values = np.random.default_rng(0).normal(50, 5, 1000)
     comparison, _ = compare_columns(
-        sums_of(1000 * values[:100]), sums_of(values).pooled_statistics(), is_included=is_included
+        sums_of(1000 * values[:100]), sums_of(values).exact_statistics(), is_included=is_included
     )
     assert comparison is not None
     assert comparison.other_mean == pytest.approx(values.mean())
     assert is_outlying(comparison)
+
+
+def is_warned_by_model(new: Values, training: Values) -> bool:
+    values, logs = compare_columns(sums_of(new), sums_of(training).pooled_statistics(), is_included=False)
+    return is_outlying(values, logs)
+
+
+@pytest.mark.parametrize("factor", [1, 1000, 0.001])
+@pytest.mark.parametrize("name", DISTRIBUTIONS)
+def test_rounded_statistics_find_the_wrong_unit_of_new_rows(name: str, factor: float) -> None:
+    rng = np.random.default_rng(0)
+    for site in range(5):
+        training = np.concatenate([DISTRIBUTIONS[name](rng, each) for each in range(5)])
+        assert is_warned_by_model(factor * DISTRIBUTIONS[name](rng, site), training) == (factor != 1)
+
+
+def test_mean_that_is_rounded_to_zero_does_not_excuse_a_wide_column() -> None:
+    values = np.random.default_rng(0).normal(0.02, 1, 100_000)
+    assert is_warned_by_model(1000 * values, values)
+
+
+@pytest.mark.parametrize("rows", [10, 30, 60, 1000])
+def test_rounding_does_not_move_a_mean_beyond_three_deviations(rows: int) -> None:
+    rng = np.random.default_rng(0)
+    for _ in range(100):
+        training = rng.normal(rng.uniform(1e4, 2e4), rng.uniform(1, 2), rows)
+        new = np.full(20, training.mean() + rng.choice([-2.9, 2.9]) * training.std())
+        assert not is_warned_by_model(new, training)
+
+
+@pytest.mark.parametrize("faulty_rows", [0, 1000])
+def test_honest_site_without_the_exact_totals_is_not_warned(faulty_rows: int) -> None:
+    rng = np.random.default_rng(0)
+    for draw in DISTRIBUTIONS.values():
+        honest = [sums_of(np.tile(draw(rng, 0), 30)), sums_of(draw(rng, 1)[:20])]
+        pooled = sum(honest, sums_of(1000 * draw(rng, 2)[:faulty_rows])).pooled_statistics()
+        assert not any(is_outlying(*compare_columns(own, pooled, is_included=True)) for own in honest)
 
 
 def test_hospitals_are_warned_only_if_cholesterol_is_recorded_as_zero() -> None:

@@ -40,7 +40,7 @@ def write_noise(path, rows):
 
 def train(trainer, rounds):
     sums = ColumnSums.from_table(trainer.task.table, None)  # a private trainer gives no exact sums
-    model = with_statistics(trainer.initial_model(), sums.pooled_statistics())
+    model = with_statistics(trainer.initial_model(), sums.exact_statistics())
     for round_ in range(1, rounds + 1):
         model = trainer.train(model, round=round_, stop=Event()).weights
     return model
