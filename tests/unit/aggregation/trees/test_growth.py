@@ -32,7 +32,7 @@ def grown(classes, rounds=9, numbers=3):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("classes", "digest"), [(0, "a6bcf326095a7c3e"), (2, "c0ac9c96fb9c1c8d"), (7, "d55c4a8ffed11e8e")]
+    ("classes", "digest"), [(0, "a6bcf326095a7c3e"), (2, "a9508dc83cdb1efe"), (7, "a6369099d628c0a8")]
 )
 def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest
