@@ -11,6 +11,7 @@ import statsmodels.api as sm
 from lifelines import CoxPHFitter
 from lifelines.utils import concordance_index
 
+from appliance.analysis.history import NoHistory
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.concordance import Pairs
 from appliance.analysis.statistics.inference import with_inference
@@ -36,6 +37,8 @@ SIZES = (200, 150, 100, 50)
 
 
 class _Rows:
+    history = NoHistory()
+
     def __init__(self, frame):
         self._frame = frame
 

@@ -6,6 +6,8 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from appliance.analysis.history import History, NoHistory
+
 T = TypeVar("T")
 K = TypeVar("K", bound=Hashable)
 
@@ -59,6 +61,7 @@ class SiteRows(DatedRows, Protocol):
     """The rows, plus what the built-in analysis needs. These additions too may affect the result only through sums."""
 
     site: str
+    history: History
 
     def warn(self, text: str) -> None:
         """Tell this site's operator, and nobody else."""
@@ -68,6 +71,7 @@ class EmptyRows:
     """A table that has every column, and no row."""
 
     site = ""
+    history: History = NoHistory()
 
     def holds_dates(self, column: str) -> bool:  # noqa: ARG002 - implements SiteRows
         return False

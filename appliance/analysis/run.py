@@ -207,6 +207,11 @@ def run_locally(
             return transcript, question.error
 
 
+def require_summable(yielded: object) -> None:
+    """Raise AnalysisError or OperatorError unless what an analysis has yielded first can be summed."""
+    _require_range(_to_arrays(yielded), number=1)
+
+
 def _common_question(sites: Sequence[str], contributions: Sequence[Contribution]) -> Question:
     """Return the question that all sites ask. Raises OperatorError if their questions differ."""
     questions = [contribution.question for contribution in contributions]

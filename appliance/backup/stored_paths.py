@@ -108,6 +108,7 @@ STORED_PATHS = (
     _machine_state("state/lost+found", "the file system's own directory"),
     StoredPath("trainer/privacy", "the privacy ledgers", Merge()),
     StoredPath("trainer/analyses/*.json", "the rows of an analysis", Keep(rows_record_version)),
+    StoredPath("trainer/analyses/sketches/*/*", "a sketch of the rows that an analysis has summed, or its key", Keep()),
     StoredPath("trainer/analyses/sent-results/*", "the rows behind each sent result", Merge(merge_sent_results)),
     StoredPath("trainer/analyses/variants/*/*", "a variant that has run, or its original's data", Keep()),
     StoredPath(

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from appliance.analysis.run import begins_with, recompute
-from appliance.analysis.versions import VERSIONS
+from appliance.analysis.versions import EARLIER_STUDIES_VERSION, VERSION, VERSIONS
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest
 from appliance.jobs.job import Caller, Code, Inputs, Job
@@ -38,9 +38,9 @@ class RecomputeJob(Job[bytes], frozen=True):
 
     def run(self, _: Caller) -> bytes:
         task = self.task
-        # The first sum of the built-in statistics shows which version the sites ran. The versions of a plug-in differ
-        # only in how rows are read, and no row is read here.
-        versions = VERSIONS if task_type(task).declares_totals else VERSIONS[:1]
+        # The first sum shows which version the sites ran. The earlier versions of a plug-in differ only in how rows are
+        # read, and no row is read here.
+        versions = VERSIONS if task_type(task).declares_totals else (VERSION, EARLIER_STUDIES_VERSION - 1)
 
         with code_folder(self.bundle, task, self.code_dir) as code_dir:
             analyses = [load_analysis(task, code_dir, version) for version in versions]

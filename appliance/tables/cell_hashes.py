@@ -43,13 +43,13 @@ def cell_hashes(column: pa.ChunkedArray, decimal: str, date_format: str) -> Hash
     """Return each cell's hash, or ``MISSING_HASH``. ``decimal`` and ``date_format`` are empty if they are unknown."""
     column = decode_dictionary(column)
     if pa.types.is_floating(column.type):
-        return _hash_numbers(to_float64(column).to_numpy())
+        return hash_numbers(to_float64(column).to_numpy())
 
     if pa.types.is_timestamp(column.type):
         column = column.cast(pa.timestamp("us", column.type.tz), safe=False)
     if pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
         days = as_days(column).to_numpy()
-        return _hash_numbers(_date_numbers(days))
+        return hash_numbers(_date_numbers(days))
 
     if pa.types.is_decimal(column.type):
         decimal = "."
@@ -67,7 +67,7 @@ def cell_hashes(column: pa.ChunkedArray, decimal: str, date_format: str) -> Hash
 def _hash_cells(cells: pa.ChunkedArray, decimal: str, date_format: str) -> Hashes:
     text = strip_and_nullify(cells)
     numbers = _plain_numbers(text, decimal)
-    hashes = _hash_numbers(numbers)
+    hashes = hash_numbers(numbers)
 
     is_exact = np.abs(numbers) < _MAX_FLOAT64_INTEGER
     is_other = ~is_exact & text.is_valid().to_numpy()
@@ -92,7 +92,7 @@ def splitmix64(values: Hashes) -> Hashes:
     return values ^ (values >> np.uint64(31))
 
 
-def _hash_numbers(numbers: NDArray[np.float64]) -> Hashes:
+def hash_numbers(numbers: NDArray[np.float64]) -> Hashes:
     """Hash numbers with the precision of float32, since programs write different digits. Integers stay exact."""
     with np.errstate(over="ignore"):
         single = numbers.astype(np.float32)
@@ -142,7 +142,7 @@ def _hash_texts(cells: pa.ChunkedArray, decimal: str, date_format: str) -> Hashe
             hashes[position] = text_hash(value)
 
     numbers = np.where(np.isnan(days), numbers, _date_numbers(days))
-    return np.where(np.isnan(numbers), hashes, _hash_numbers(numbers))
+    return np.where(np.isnan(numbers), hashes, hash_numbers(numbers))
 
 
 def _iso_days(cells: pa.ChunkedArray) -> NDArray[np.float64]:

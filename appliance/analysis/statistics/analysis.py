@@ -15,6 +15,7 @@ from appliance.analysis.statistics.cohorts import Cohorts, choose_cohorts
 from appliance.analysis.statistics.columns import Columns, read_columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import Plan
+from appliance.analysis.statistics.earlier_studies import EarlierStudies
 from appliance.analysis.statistics.methods import (
     Count,
     Cox,
@@ -32,7 +33,7 @@ from appliance.analysis.statistics.plans import finish_table
 from appliance.analysis.statistics.shares import missing_findings
 from appliance.analysis.statistics.site_differences import CAUTION, Coverage, compare_sites, count_sites
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
-from appliance.analysis.versions import VERSION
+from appliance.analysis.versions import EARLIER_STUDIES_VERSION, VERSION
 from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.expectations import describe_expectations
 
@@ -85,11 +86,23 @@ def _not_computed(failed: str) -> ResultTable:
 
 
 def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[dict[str, ResultTable]]:
+    earlier = None
+    salt = ""
+    if options.version >= EARLIER_STUDIES_VERSION:
+        earlier = EarlierStudies(rows.history, columns, options)
+        opening: dict[str, Sums[Any]] = {
+            "version": _mark_version(options.version),
+            "salt": _agree_on_salt(rows),
+            "cohort": earlier.check_cohort(),
+        }
+        opened = yield from together(opening)
+        salt = opened["salt"]
+
     planning: dict[str, Sums[Any]] = {
         "coverage": count_sites(rows, columns, options),
-        "cohorts": choose_cohorts(columns, rows.site),
+        "cohorts": choose_cohorts(columns, rows.site, earlier),
     }
-    if options.version > 2:
+    if 2 < options.version < EARLIER_STUDIES_VERSION:
         planning["version"] = _mark_version(options.version)
     planned = yield from together(planning)
     coverage: Coverage = planned["coverage"]
@@ -119,6 +132,8 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
                 continue
             table = _annotate(tables[name], analysis, options, cohorts, coverage)
             table = replace(table, warnings=warnings + table.warnings)
+            if salt and not isinstance(analysis, Count):  # a count's table is committed as it is shown
+                table = replace(table, details=table.details | {"salt": salt})
             tables[name] = _with_sizes(table, analysis, computed["sizes"])
     return tables
 
@@ -126,6 +141,16 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
 def _mark_version(version: int) -> Sums[None]:
     """Record the version in the shape of an empty array, so that the first sum tells an auditor which to recompute."""
     yield [np.zeros((0, version), np.int64)]
+
+
+def _agree_on_salt(rows: SiteRows) -> Sums[str]:
+    """Return a text that only the members know; empty in a simulation.
+
+    The digests of the totals and of the result are published. Without a salt, a reader could test guesses of a hidden
+    count against them.
+    """
+    (total,) = yield [np.frombuffer(rows.history.salt, np.uint8)]
+    return total.astype(np.uint8).tobytes().hex() if total.any() else ""
 
 
 def _share_findings(columns: Columns, cohorts: Cohorts, sizes: Mapping[str, _Sizes]) -> list[str]:

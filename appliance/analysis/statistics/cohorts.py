@@ -14,11 +14,13 @@ from appliance.analysis.interface import AnalysisError, Sums, together, with_err
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import Plan, RowSet, count_overlaps
+from appliance.analysis.statistics.earlier_studies import EarlierStudies, Withheld
 from appliance.analysis.statistics.methods import Cox, Glm, Method, Regression, Summary
 from appliance.analysis.statistics.plans import plan_table
 from appliance.analysis.statistics.remainders import PlannedTable, protect_remainders
 from appliance.analysis.statistics.site_differences import comparison_sets
 from appliance.analysis.statistics.subgroups import list_sites, plan_sites, plan_subgroups
+from appliance.analysis.statistics.summary_groups import plan_shown_groups
 from appliance.analysis.statistics.withholding import GroupedPlan, Groups
 from appliance.common.small_counts import MIN_ROWS
 
@@ -42,12 +44,19 @@ class Cohorts:
     compared: dict[str, RowSet]
 
 
-def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
-    """Choose the rows of each analysis, and plan its tables. Raises AnalysisError if sums would disclose a few rows."""
+def choose_cohorts(columns: Columns, own_site: str, earlier: EarlierStudies | None) -> Sums[Cohorts]:
+    """Choose the rows of each analysis, and plan its tables. Raises AnalysisError if sums would disclose a few rows.
+
+    ``earlier`` is None for a stored result whose version made no comparison with earlier studies.
+    """
     options = columns.options
     sites: list[str] = []
     if any(isinstance(analysis, Regression) and analysis.site_estimates for analysis in options.analyses):
         sites = yield from list_sites(own_site)
+
+    withheld: Withheld = {}
+    if earlier:
+        withheld = yield from earlier.check_selections(sites, own_site)
 
     required = {analysis.name: options.required_columns(analysis) for analysis in options.analyses}
     while True:  # each repetition adds a required column
@@ -62,11 +71,9 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
 
         planning = {}
         for analysis in options.analyses:
-            planning[analysis.name] = _plan_tables(analysis, rows[analysis.name], sites, own_site)
+            planning[analysis.name] = _plan_tables(analysis, rows[analysis.name], sites, own_site, withheld)
         plans_by_analysis = yield from together(planning)
-        plans: dict[str, Plan | str] = {}
-        for analysis_plans in plans_by_analysis.values():
-            plans.update(analysis_plans)
+        plans = {name: plan for tables in plans_by_analysis.values() for name, plan in tables.items()}
 
         definition_sets = list(_definition_sets(columns, rows))
         overlaps = yield from count_overlaps(definition_sets)
@@ -89,8 +96,12 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
         if has_added_columns:
             continue
 
+        if earlier:
+            yield from earlier.check_sums(summed_sets, groups)
         if shown_before != [table_groups.shown for table_groups in groups]:
             yield from protect_remainders(tables)
+        if earlier:
+            earlier.record()
         return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
 
 
@@ -107,16 +118,29 @@ def _select(columns: Columns, analysis: Method, required: frozenset[str]) -> Col
     return complete.select(analysis.where)
 
 
-def _plan_tables(analysis: Method, rows: Columns, sites: list[str], own_site: str) -> Sums[dict[str, Plan | str]]:
+def _plan_tables(
+    analysis: Method, rows: Columns, sites: list[str], own_site: str, withheld: Withheld
+) -> Sums[dict[str, Plan | str]]:
     """Return the plan or the error of each of an analysis's tables."""
-    parts = {analysis.name: plan_table(analysis, rows)}
+    parts = {}
+    if isinstance(analysis, Summary) and withheld.get(analysis.name):
+        parts[analysis.name] = plan_shown_groups(analysis, rows, withheld[analysis.name])
+    else:
+        parts[analysis.name] = plan_table(analysis, rows)
+
     if isinstance(analysis, Glm | Cox):
         if analysis.by:
-            parts[analysis.subgroup_table] = plan_subgroups(analysis, rows)
+            table = analysis.subgroup_table
+            parts[table] = plan_subgroups(analysis, rows, withheld.get(table, ()))
         if analysis.site_estimates:
-            parts[analysis.site_table] = plan_sites(analysis, rows, sites, own_site)
+            table = analysis.site_table
+            parts[table] = plan_sites(analysis, rows, sites, own_site, withheld.get(table, ()))
 
-    return together({name: with_error(part) for name, part in parts.items()})
+    plans = yield from together({name: with_error(part) for name, part in parts.items()})
+    for name, plan in plans.items():
+        if isinstance(plan, GroupedPlan):
+            plan.groups.exclude(withheld.get(name, {}))
+    return plans
 
 
 def _planned_tables(

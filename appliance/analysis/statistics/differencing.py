@@ -249,3 +249,17 @@ def _reduce(gram: Integers, basis: Integers) -> bool:
         if len(rows) > 0:
             has_changed = True
     return has_changed
+
+
+def rank_modulo(integers: Integers, prime: int) -> int:
+    """Return a matrix's rank by elimination modulo a prime of up to 31 bits, which is the same on every machine."""
+    matrix = integers % prime
+    rank = 0
+    while matrix.size:
+        candidates = np.flatnonzero(matrix[:, 0])
+        if len(candidates) > 0:
+            pivot_row = matrix[candidates[0]]
+            matrix = (matrix * pivot_row[0] - np.outer(matrix[:, 0], pivot_row)) % prime
+            rank += 1
+        matrix = matrix[:, 1:]
+    return rank

@@ -13,7 +13,7 @@ import numpy as np
 
 from appliance.analysis.interface import Sums
 from appliance.analysis.statistics.columns import Columns
-from appliance.analysis.statistics.differencing import GROUP_MEAN, Integers, Plan, RowSet, count_overlaps
+from appliance.analysis.statistics.differencing import GROUP_MEAN, Plan, RowSet, count_overlaps, rank_modulo
 from appliance.analysis.statistics.methods import Count, Method, Summary, Survival
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.withholding import COMPLEMENT, GroupedPlan, divided_reason
@@ -106,7 +106,7 @@ def _find_division(by: str | None, tables: Sequence[PlannedTable]) -> Sums[str]:
 
     def rank(*sets: RowSet) -> int:
         indices = [positions[row_set] for row_set in sets]
-        return _rank(gram[np.ix_(indices, indices)])
+        return rank_modulo(gram[np.ix_(indices, indices)], _PRIME)
 
     def is_divided_up_to(last: int) -> bool:
         first_known = known[: last + 1]
@@ -215,17 +215,3 @@ def _divide(plan: GroupedPlan) -> tuple[list[RowSet], list[RowSet]]:
 
 def _row_set(rows: Columns, levels: tuple[tuple[str, int], ...] = (), present: tuple[str, ...] = ()) -> RowSet:
     return RowSet(columns=rows, families=_FAMILIES, scope="", levels=levels, present=present)
-
-
-def _rank(gram: Integers) -> int:
-    """Return a matrix's rank by elimination modulo a large prime, which gives the same result on every machine."""
-    matrix = gram % _PRIME
-    rank = 0
-    while matrix.size:
-        candidates = np.flatnonzero(matrix[:, 0])
-        if len(candidates) > 0:
-            pivot_row = matrix[candidates[0]]
-            matrix = (matrix * pivot_row[0] - np.outer(matrix[:, 0], pivot_row)) % _PRIME
-            rank += 1
-        matrix = matrix[:, 1:]
-    return rank

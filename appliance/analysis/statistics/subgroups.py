@@ -2,7 +2,7 @@
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -89,12 +89,12 @@ class _Counted:
     overall: ModelCounts | None
 
 
-def plan_subgroups(analysis: Glm | Cox, columns: Columns) -> Sums[Plan]:
-    """Plan a fit for each level of the category ``by``. Version 2 raises AnalysisError for a small subgroup."""
+def plan_subgroups(analysis: Glm | Cox, columns: Columns, withheld: Collection[str]) -> Sums[Plan]:
+    """Plan a fit for each level of ``by`` that is not withheld. Version 2 raises AnalysisError for a small subgroup."""
     by = analysis.by or ""
     labels = columns.options.labels(by)
     rows_by_group = {label: columns.subset(columns[by] == code) for code, label in enumerate(labels)}
-    counted = yield from _count_each(analysis, columns, rows_by_group, present=(by,))
+    counted = yield from _count_each(analysis, columns, rows_by_group, withheld, present=(by,))
 
     if counted.overall is None and counted.errors:
         label, error = next(iter(counted.errors.items()))
@@ -102,13 +102,15 @@ def plan_subgroups(analysis: Glm | Cox, columns: Columns) -> Sums[Plan]:
     return _combine(analysis, columns, rows_by_group, counted, by=by)
 
 
-def plan_sites(analysis: Glm | Cox, columns: Columns, sites: list[str], own_site: str) -> Sums[Plan]:
+def plan_sites(
+    analysis: Glm | Cox, columns: Columns, sites: list[str], own_site: str, withheld: Collection[str]
+) -> Sums[Plan]:
     """Plan a fit for each site that has enough rows. Version 2 raises AnalysisError if no site has."""
     no_rows = columns.subset(np.zeros(len(columns), bool))
     rows_by_site = {}
     for site in sites:
         rows_by_site[site] = columns if site == own_site else no_rows
-    counted = yield from _count_each(analysis, columns, rows_by_site, present=())
+    counted = yield from _count_each(analysis, columns, rows_by_site, withheld, present=())
 
     if counted.overall is None and not counted.plans:
         first_site = sites[0]
@@ -117,9 +119,13 @@ def plan_sites(analysis: Glm | Cox, columns: Columns, sites: list[str], own_site
 
 
 def _count_each(
-    analysis: Glm | Cox, columns: Columns, rows_by_group: Mapping[str, Columns], present: tuple[str, ...]
+    analysis: Glm | Cox,
+    columns: Columns,
+    rows_by_group: Mapping[str, Columns],
+    withheld: Collection[str],
+    present: tuple[str, ...],
 ) -> Sums[_Counted]:
-    """Count the rows of each group, and plan its fit. A small group is not counted in more detail."""
+    """Count the rows of each group, and plan its fit. A small or withheld group is not counted in more detail."""
     if isinstance(analysis, Cox):
         analysis = replace(analysis, ph_test=False)
     if is_validated(analysis):
@@ -133,7 +139,7 @@ def _count_each(
 
     parts = {}
     for label, rows in rows_by_group.items():
-        if sizes[label] >= MIN_ROWS:
+        if sizes[label] >= MIN_ROWS and label not in withheld:
             planning = plan_regression(analysis, rows, scope=f"{analysis.name} for {label}", present=present)
             parts[label] = with_error(planning)
     planned = yield from together(parts)

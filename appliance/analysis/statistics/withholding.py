@@ -17,6 +17,7 @@ TOO_FEW_ROWS = "too few rows"
 TOO_FEW_FOR_MODEL = "too few rows or events, in all or with some value of a term"
 COMPLEMENT = "withheld, so that subtraction does not reveal a small group"
 CONFLICT = f"withheld, because its sums would differ from others by fewer than {MIN_ROWS} rows"
+NEAR_EARLIER = f"withheld, because it differs from a group of an earlier study by fewer than {MIN_ROWS} persons"
 
 
 class Groups:
@@ -73,14 +74,14 @@ class Groups:
         self._hidden = hidden
         self._protect_withheld()
 
-    def resolve(self, conflict: Sequence[RowSet]) -> bool:
+    def resolve(self, conflict: Sequence[RowSet], reason: str = CONFLICT) -> bool:
         """Withhold the smallest group that is part of a conflict. Return False if no group is."""
         conflicting_sets = set(conflict)
         involved = [label for label in self.shown if conflicting_sets.intersection(self._sets[label])]
         if not involved:
             return False
 
-        self.withhold([self._smallest(involved)], CONFLICT)
+        self.withhold([self._smallest(involved)], reason)
         return True
 
     def withhold(self, labels: Collection[str], reason: str) -> None:
@@ -89,6 +90,12 @@ class Groups:
             if label in labels:
                 self._withhold(label, reason)
         self._protect_withheld()
+
+    def exclude(self, reasons: Mapping[str, str]) -> None:
+        """Withhold groups for the given reasons, unless they are too small anyway. ``protect`` must follow."""
+        for label in self.countable:
+            if label in reasons:
+                self._withhold(label, reasons[label])
 
     def _protect_withheld(self) -> None:
         if not self.reasons:
@@ -109,7 +116,7 @@ class Groups:
 
     def _withhold(self, label: str, reason: str) -> None:
         self.reasons[label] = reason
-        for row_set in self._sets[label]:
+        for row_set in self._sets.get(label, ()):
             row_set.is_withheld = True
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from appliance.analysis.interface import Analysis
 from appliance.analysis.statistics.option_parsing import parse_options
-from appliance.analysis.versions import VERSION
+from appliance.analysis.versions import EARLIER_STUDIES_VERSION, VERSION
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.task_types.registry import task_type
@@ -54,7 +54,12 @@ def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERS
             f"task.name: {task.name} is not an analysis, which takes (rows, options)",
             remedy="to train with it, remove task.kind",
         ) from None
-    return analysis
+
+    if version < EARLIER_STUDIES_VERSION:
+        return analysis
+    from appliance.analysis.statistics.earlier_studies import check_plugin  # noqa: PLC0415 - as above
+
+    return functools.partial(check_plugin, analysis)
 
 
 def load_rows(task: TaskSettings, data: Data) -> "TableRows":

@@ -1,6 +1,7 @@
 """Executes the node's work orders for an analysis, on rows that must stay the same from its first sum to its last."""
 
 import contextlib
+import functools
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -10,6 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from appliance.aggregation.serialization import serialize
+from appliance.analysis.history import History
 from appliance.analysis.run import Run
 from appliance.analysis.statistics.disclosure import sums_diagnostics
 from appliance.analysis.statistics.option_parsing import parse_options
@@ -81,12 +83,13 @@ class AnalysisSession:
         *,
         watch: DatasetWatch | None = None,
         has_earlier_approval: Callable[[Study], bool] = lambda _: False,
+        read_permission: Callable[[Study], str] = lambda _: "",
     ) -> None:
         """``directory`` is the trainer's state directory. Raises OperatorError.
 
         ``watch`` rejects files that change while they are read. After a change, the caller needs a new session.
         ``has_earlier_approval`` tells whether the operator approved a study with release 0.4 or earlier. Such
-        a stored approval covers only the sums that its review listed.
+        a stored approval covers only the sums that its review listed. For ``read_permission``, see ``AnalysisHistory``.
         """
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")
@@ -96,6 +99,8 @@ class AnalysisSession:
         self._node = node
         self._watch = watch
         self._has_earlier_approval = has_earlier_approval
+        self._read_permission = read_permission
+        self._directory = directory
         self.analysis = load_analysis(study.task, code_dir)
         self.fingerprint = analysis_fingerprint(study.task)
 
@@ -106,7 +111,7 @@ class AnalysisSession:
 
     def load(self, order: WorkOrder, fetch: Callable[[], bytes]) -> None:
         """Read the table ahead of ``execute``. Raises OperatorError or RemoteError."""
-        self._state = self._take_state(self._read_order(order, fetch))
+        self._state = self._take_state(order, self._read_order(order, fetch))
 
     def execute(self, order: WorkOrder, fetch: Callable[[], bytes]) -> bytes:
         """Return the update to submit. ``fetch`` returns the order's base.
@@ -114,7 +119,7 @@ class AnalysisSession:
         Raises OperatorError or RemoteError, or whatever a plug-in raises.
         """
         transcript = self._read_order(order, fetch)
-        rows, run = self._take_state(transcript)
+        rows, run = self._take_state(order, transcript)
         run.shares_errors = not self._study.task.bundle
 
         record = self._load_record(order, is_required=bool(transcript.sums))
@@ -148,7 +153,7 @@ class AnalysisSession:
         rows = self._state.rows
         return DataReport(findings=list(rows.findings), warnings=[str(text) for text in rows.cohort_warnings])
 
-    def _take_state(self, transcript: Transcript) -> _RunState:
+    def _take_state(self, order: WorkOrder, transcript: Transcript) -> _RunState:
         """Return the rows and the run that continue a transcript, and clear ``_state``."""
         state = self._state
         self._state = None  # a run that raises is not used again
@@ -160,8 +165,16 @@ class AnalysisSession:
             rows = self._load_rows()
         else:
             rows = state.rows
+        if order.kind == ANALYSIS_ROUND:
+            rows.history = self._open_history(order, rows)
         run = Run(self.analysis, rows, self._study.task.options)
         return _RunState(rows=rows, run=run)
+
+    def _open_history(self, order: WorkOrder, rows: "TableRows") -> History:
+        from appliance.trainer.process.analysis_history import AnalysisHistory  # noqa: PLC0415 - imports PyArrow
+
+        read_permission = functools.partial(self._read_permission, self._study)
+        return AnalysisHistory(self._directory, self._study, order.started_at, rows, read_permission)
 
     def _load_rows(self) -> "TableRows":
         study = self._study

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from appliance.analysis.history import History, NoHistory
 from appliance.analysis.interface import MISSING, Category
 from appliance.analysis.statistics.columns import read_all_rows
 from appliance.analysis.statistics.conditions import format_value
@@ -20,6 +21,7 @@ from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
+from appliance.tables.cell_hashes import MISSING_HASH, Hashes, cell_hashes, hash_numbers, text_hash
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.csv_reader import CsvFile
@@ -51,7 +53,8 @@ class TableRows:
 
     Attributes:
         column_digests: the SHA-256 of each array that was returned, by the column's name and its listed values.
-        site, findings: the site's name, and the warnings of the analysis about these rows (``SiteRows``).
+        site, history, findings: see ``SiteRows``; the last has the warnings of the analysis about these rows.
+        person_column: the column by which the study keeps one row for each person, or else empty.
         cohort_warnings: what ``keep_one_per_person`` and ``check_cohort`` have found.
     """
 
@@ -76,6 +79,7 @@ class TableRows:
             raise OperatorError("alpha partitions data by its label, and an analysis has none", remedy="remove alpha")
 
         self.site = ""
+        self.history: History = NoHistory()
         self._labels = labels or {}
         self._where_only = where_only
         self._other_codes = other_codes or {}
@@ -91,8 +95,9 @@ class TableRows:
             table.file.warnings += copy_warnings(table)
 
         self._arrays: dict[str, NDArray[Any]] = {}
+        self._value_sources: dict[str, tuple[str, list[str] | None]] = {}
         self._is_kept = np.ones(sum(table.num_rows for table in self._tables), np.bool_)
-        self._person = ""
+        self.person_column = ""
         self._person_warnings: list[str] = []
         shards = self._partition(data.shards, data.seed)
         self._select(shards[data.shard])
@@ -127,7 +132,7 @@ class TableRows:
 
     def keep_one_per_person(self, rule: PerPerson, options: Options) -> None:
         """Leave out each person's other rows in the cohort. All shards count, because a person may be in several."""
-        self._person = rule.id
+        self.person_column = rule.id
         [whole] = self.split(1)
         columns = read_all_rows(whole, options)
         cohort = columns.subset(columns.matches(options.where))
@@ -212,7 +217,7 @@ class TableRows:
         """The warnings, then a line for each column that was read so far."""
         lines: list[str] = [report_warning(text) for text in self.warnings]
         for table in self._tables:
-            person = declared_id(table) or self._person
+            person = declared_id(table) or self.person_column
             if person and table.find_columns([person]):
                 lines.append(describe_persons(table, person))
         for column, missing in self._missing.items():
@@ -252,6 +257,7 @@ class TableRows:
     def numbers(self, column: str) -> NDArray[np.float64]:
         """See ``Rows``. A date is a number of days since 1970."""
         array = self._read(repr(column), lambda table: table.numbers(column))
+        self._value_sources[column] = (repr(column), None)
         self._missing[column] = int(np.isnan(array).sum())
         return array
 
@@ -271,11 +277,48 @@ class TableRows:
         """See ``Rows``."""
         listed = [str(value) for value in values]
         unlisted_code = MISSING if column in self._where_only else self._other_codes.get(column)
-        array = self._read(f"{column!r} as {listed!r}", lambda table: table.categories(column, listed, unlisted_code))
+        key = f"{column!r} as {listed!r}"
+        array = self._read(key, lambda table: table.categories(column, listed, unlisted_code))
+        self._value_sources[column] = (key, listed)
         self._missing[column] = int((array == MISSING).sum())
         counts = np.bincount(array[array != MISSING], minlength=len(values)).tolist()
         self._value_counts[column] = dict(zip(map(format_value, values), counts, strict=True))
         return array
+
+    @property
+    def read_columns(self) -> tuple[str, ...]:
+        """The columns that were read so far."""
+        return tuple(sorted(self._value_sources))
+
+    @property
+    def declared_id(self) -> str:
+        """The study's name for the dataset's ``id``; empty if it has none."""
+        return declared_id(self._tables[0])
+
+    def hash_values(self, column: str, rows: NDArray[np.intp]) -> Hashes:
+        """Hash some rows' values in one of ``read_columns``. A number and a level that spells it are equal."""
+        key, listed = self._value_sources[column]
+        values = self._arrays[key][self._indices[rows]]
+        if listed is None:
+            return hash_numbers(values)
+
+        level_hashes = cell_hashes(pa.chunked_array([listed], pa.large_string()), decimal=".", date_format="")
+        hashes: Hashes = np.append(level_hashes, np.uint64(MISSING_HASH))[values]  # the code of a missing value is -1
+        return hashes
+
+    def hash_persons(self, column: str) -> Hashes:
+        """Hash each row's identifier in ``column``; if the table has no such column, all of the row's cells."""
+        has_column = bool(column) and all(table.find_columns([column]) for table in self._tables)
+        if not has_column:
+            return per_person.hash_rows(self._tables)[self._indices]
+
+        parts = []
+        for table in self._tables:
+            names, indices = table.identifier_column(column)
+            name_hashes = np.fromiter(map(text_hash, names), np.uint64, count=len(names))
+            parts.append(name_hashes[indices])
+        hashes: Hashes = np.concatenate(parts)[self._indices]
+        return hashes
 
     def _read(self, key: str, read: Callable[["_ExactTable"], NDArray[Any]]) -> NDArray[Any]:
         """Return the selected rows of a column, and record their digest. The whole column is cached under ``key``."""

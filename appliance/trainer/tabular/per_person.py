@@ -30,7 +30,7 @@ def select_rows(
     rows = cohort.index
     if any(has_repeats(persons[rows]) for persons in keys.values()):
         ascending = -order if rule.last else order  # a missing value sorts last in both
-        rows = rows[np.lexsort((_hash_rows(tables)[rows], ascending[rows]))]
+        rows = rows[np.lexsort((hash_rows(tables)[rows], ascending[rows]))]
 
     warnings: list[str] = []
     for name, persons in keys.items():
@@ -59,7 +59,7 @@ def _find_key_columns(table: Table, rule: PerPerson) -> list[str]:
     return names
 
 
-def _hash_rows(tables: Sequence[Table]) -> Hashes:
+def hash_rows(tables: Sequence[Table]) -> Hashes:
     """Hash all cells, so that every study keeps the same row. Equal rows are numbered, to give each the same chance."""
     hashes = np.concatenate([row_hashes(table, identifying_columns(table)) for table in tables])
     return splitmix64(hashes + earlier_copies(hashes).astype(np.uint64))

@@ -14,10 +14,12 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from appliance.analysis.result import decode_tables
 from appliance.analysis.run import run_locally
 from appliance.jobs.simulation import analysis_job
 from appliance.local.simulation import workers
 from appliance.protocol.settings import Data
+from appliance.protocol.transcript import Transcript
 from appliance.study_setup.study_file import render_study, study_from_mapping
 from appliance.trainer.loading.task_code import code_digest
 from tests.end_to_end.process.bundle_cluster import BundleCluster
@@ -175,7 +177,15 @@ def test_analysis(cluster):
     with mock.patch.object(analysis_job, "run_locally", record):
         run(cluster, "simulate", "analysis.toml", *config_options(cluster))
     cluster.wait_state("analysis", "finished")
-    assert transcripts[0].digest == cluster["node0"].api.lineage("analysis")[-1].digest
+
+    # Only the comparison with earlier studies, which has no float, and the secret salt are missing in a simulation.
+    api = cluster["node0"].api
+    committed = Transcript.decode(api.model(api.lineage("analysis")[-1]))
+    assert [totals.floats for totals in transcripts[0].sums] == [totals.floats for totals in committed.sums]
+    tables = decode_tables(committed.result)
+    for table in tables.values():
+        del table.details["salt"]
+    assert decode_tables(transcripts[0].result) == tables
 
 
 FURTHER_STUDIES = {

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from appliance.aggregation.wide_ring import to_words
+from appliance.analysis.history import NoHistory
 from appliance.analysis.interface import AnalysisError, together
 from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import Run, recompute, run_locally
@@ -22,6 +23,8 @@ EMPTY = Transcript("sha256:" + "0" * 64)
 
 
 class Column:
+    history = NoHistory()
+
     def __init__(self, *values):
         self._values = values
 

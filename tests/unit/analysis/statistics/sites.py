@@ -6,6 +6,7 @@ from functools import partial
 import numpy as np
 import pandas as pd
 
+from appliance.analysis.history import NoHistory
 from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.analysis import statistics
@@ -17,6 +18,8 @@ SHARES = (0.45, 0.7, 0.85, 0.95)
 
 
 class FrameRows:
+    history = NoHistory()
+
     def __init__(self, frame, site=""):
         self._frame, self.site, self.warnings = frame, site, []
 

@@ -251,8 +251,8 @@ def test_no_combination_of_all_tables_gives_a_small_group_or_site(seed, monkeypa
     )
     members = {}
 
-    def record(columns, own_site):
-        chosen = yield from cohorts.choose_cohorts(columns, own_site)
+    def record(columns, own_site, earlier):
+        chosen = yield from cohorts.choose_cohorts(columns, own_site, earlier)
         if own_site:
             positions = frame.index[frame.site == int(own_site.removeprefix("site-"))]
             summed = [each for plan in chosen.plans.values() for each in plan.sets if not each.is_withheld]

@@ -67,6 +67,11 @@ class Site:
         each = Contribution.decode(self.execute())
         self.transcript = exact_sums.extend_transcript(self.transcript, each.question, each.numbers, 1)
 
+    def add_first(self):
+        """Add the comparison with earlier studies, and then the plug-in's first sum."""
+        self.add()
+        self.add()
+
     def finish(self):
         while self.transcript.result is None:
             self.add()
@@ -80,7 +85,7 @@ def site(tmp_path, monkeypatch):
     sys.modules.pop("two_sums", None)
 
 
-@pytest.mark.parametrize("sums", [0, 1, 2])
+@pytest.mark.parametrize("sums", [0, 1, 2, 3])
 def test_restart_at_any_sum_gives_the_same_result(site, sums):
     for _ in range(sums):
         site.add()
@@ -90,7 +95,7 @@ def test_restart_at_any_sum_gives_the_same_result(site, sums):
 
 @pytest.mark.parametrize("table", [TABLE + "3,30,z\n", TABLE.replace("20", "21")], ids=["used", "not-yet-used"])
 def test_changed_column_is_refused_until_the_file_is_restored(site, table):
-    site.add()
+    site.add_first()
     site.file.write_text(table)
     site.restart()
     with pytest.raises(OperatorError, match="restore the file"):
@@ -116,7 +121,7 @@ def test_repeated_first_sum_is_refused_on_other_rows(site):
 
 
 def test_file_may_be_saved_again_once_all_columns_are_used(site):
-    site.add()
+    site.add_first()
     site.add()
     site.file.write_text(TABLE.replace(",", ";"))
     site.restart()
@@ -127,15 +132,15 @@ def test_study_that_starts_again_uses_the_present_rows(site):
     site.finish()
     site.transcript = Transcript(site.study.digest)
     site.started_at = 1.0
-    site.file.write_text(TABLE + "3,30,z\n")
+    site.file.write_text(TABLE + 10 * "3,30,z\n")
     site.restart()
     site.execute("first")
-    assert site.finish() == {"a": [6], "b": [60]}
+    assert site.finish() == {"a": [33], "b": [330]}
 
 
 def test_missing_record_is_refused_after_the_first_sum(site):
     site.add()
-    (record,) = (site.folder / "trainer" / RECORDS_DIR).iterdir()
+    (record,) = (site.folder / "trainer" / RECORDS_DIR).glob("*.json")
     record.unlink()
     with pytest.raises(OperatorError, match="stop the study"):
         site.execute()
@@ -149,7 +154,7 @@ def test_restored_record_of_an_earlier_start_is_refused(site):
 
 
 def test_run_that_raised_is_discarded(site):
-    site.add()
+    site.add_first()
     (site.folder / "fail").touch()
     with pytest.raises(KeyError):
         site.execute()

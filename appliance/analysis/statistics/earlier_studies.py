@@ -1,0 +1,278 @@
+"""Keeps an analysis from differing from an earlier one by a few persons, whom the two results would reveal.
+
+Three checks follow each other, so that each comes before the sums that it protects:
+
+1. the study's cohort, before anything else is summed;
+2. the rows that each entry selects, and their groups, before any value is counted;
+3. the complete rows of each model, curve and mean, before any value is summed.
+
+A study is recorded only once it has passed all three, so one that has failed for too few rows can be corrected.
+"""
+
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NoReturn, cast
+
+import numpy as np
+
+from appliance.analysis.history import History, SummedRows
+from appliance.analysis.interface import Analysis, AnalysisError, Rows, SiteRows, Sums
+from appliance.analysis.run import require_summable
+from appliance.analysis.statistics.columns import Columns
+from appliance.analysis.statistics.conditions import describe_conditions
+from appliance.analysis.statistics.differencing import INDISPENSABLE, RowSet
+from appliance.analysis.statistics.methods import Count, Method, Regression, columns_by_key
+from appliance.analysis.statistics.near_sets import Comparison, Pair, compare_sets, name_earlier_study
+from appliance.analysis.statistics.options import Options
+from appliance.analysis.statistics.withholding import COMPLEMENT, NEAR_EARLIER, Groups
+from appliance.common.small_counts import MIN_ROWS
+
+Withheld = dict[str, dict[str, str]]
+"""For each table, the groups that it must withhold, with the reasons."""
+
+_NO_CONDITIONS = ""
+_SAME_ROWS = "select the same rows as that study"
+
+
+class EarlierStudies:
+    """The checks of one analysis, and the sets that it records."""
+
+    def __init__(self, history: History, cohort: Columns, options: Options) -> None:
+        self._history = history
+        self._rows = cohort
+        self._options = options
+        self._table_size = int(cohort.index.max(initial=0)) + 1
+        self._columns = _sources(options, options.analyses)
+        self._new_sets: dict[SummedRows, int] = {}
+        self._summed_sets: dict[RowSet, SummedRows] = {}
+
+        families = _cohort_families(self._columns)
+        self._cohort = self._summed(cohort, families, definition=describe_conditions(options.where))
+
+    def check_cohort(self) -> Sums[None]:
+        """Raise AnalysisError if the rows of the whole study are near an earlier study's."""
+        if not self._columns:  # a plain count sums no column
+            return
+
+        comparison = yield from self._compare([self._cohort])
+        if pair := comparison.near.get(self._cohort):
+            yield from _refuse(self._history, pair, "its rows", _SAME_ROWS)
+        self._keep(comparison, [self._cohort])
+
+    def check_selections(self, sites: Sequence[str], own_site: str) -> Sums[Withheld]:
+        """Return the groups to withhold. Raises AnalysisError if an entry's rows are near earlier ones."""
+        selections: dict[SummedRows, str] = {}
+        groups_by_table: dict[str, dict[str, SummedRows]] = {}
+        for analysis in self._options.analyses:
+            families = tuple(f"selection {name}" for name in _sources(self._options, [analysis]))
+            if not families:
+                continue
+
+            by = columns_by_key(analysis).get("by")
+            needed = {*analysis.where, *([by] if by else [])}
+            selected = self._rows.only(needed).select(analysis.where)
+            selections[self._summed(selected, families, self._define(analysis))] = analysis.name
+            for table, label, group in _list_groups(analysis, selected, sites, own_site):
+                groups = groups_by_table.setdefault(table, {})
+                groups[label] = self._summed(group, families, self._define(analysis, label))
+        if not selections:
+            return {}
+
+        all_groups = [rows for groups in groups_by_table.values() for rows in groups.values()]
+        comparison = yield from self._compare([*selections, *all_groups])
+        for rows, name in selections.items():
+            if pair := comparison.near.get(rows):
+                yield from _refuse(self._history, pair, f"the rows of {name}", _SAME_ROWS)
+        self._keep(comparison, selections)
+
+        withheld = {}
+        for table, groups in groups_by_table.items():
+            withheld[table] = _choose_withheld(groups, comparison)
+            self._keep(comparison, [rows for label, rows in groups.items() if label not in withheld[table]])
+        return withheld
+
+    def check_sums(self, sets: Mapping[str, list[RowSet]], groups: Sequence[Groups]) -> Sums[None]:
+        """Withhold the means and the groups that are near earlier ones. Raises AnalysisError for a whole table.
+
+        ``sets`` has the sets of each entry.
+        """
+        summed = self._summed_sets
+        for analysis in self._options.analyses:
+            for row_set in sets[analysis.name]:
+                if rows := self._describe_sum(analysis, row_set):
+                    summed[row_set] = rows
+        if not summed:
+            return
+
+        comparison = yield from self._compare(list(summed.values()))
+        for row_set, rows in summed.items():
+            pair = comparison.near.get(rows)
+            if pair is None or row_set.is_withheld:
+                continue
+            if rows.is_dispensable:
+                _withhold_means(row_set, summed)
+            elif not any(table_groups.resolve([row_set], NEAR_EARLIER) for table_groups in groups):
+                subject = f"the complete rows of {row_set.scope}"
+                yield from _refuse(self._history, pair, subject, "list that study's columns in require")
+
+        self._keep(comparison, summed.values())
+
+    def record(self) -> None:
+        """Record all sets that have passed, except for those that were withheld since."""
+        withheld = {rows for row_set, rows in self._summed_sets.items() if row_set.is_withheld}
+        sets = {rows: persons for rows, persons in self._new_sets.items() if rows not in withheld}
+        if sets:
+            self._history.record(self._cohort, sets)
+
+    def _compare(self, sets: Sequence[SummedRows]) -> Sums[Comparison]:
+        return compare_sets(self._history, sets, self._cohort)
+
+    def _keep(self, comparison: Comparison, sets: Iterable[SummedRows]) -> None:
+        for rows in sets:
+            persons = comparison.persons[rows]
+            if persons > 0 and rows not in comparison.repeated:
+                self._new_sets[rows] = persons
+
+    def _summed(self, rows: Columns, families: tuple[str, ...], definition: str) -> SummedRows:
+        bits = RowSet(columns=rows, families=(), scope="").bits(self._table_size)
+        return SummedRows(bits=bits, families=families, columns=self._columns, definition=definition)
+
+    def _define(self, analysis: Method, group: str = "") -> str:
+        parts = [describe_conditions(self._options.where), describe_conditions(analysis.where), group]
+        return "; ".join(part for part in parts if part)
+
+    def _describe_sum(self, analysis: Method, row_set: RowSet) -> SummedRows | None:
+        """Return the rows of a model, a curve or a mean; None for another set.
+
+        The levels of a model's terms are not compared, because nearly every new export changes one of them by a few.
+        """
+        is_dispensable = row_set.dispensability != INDISPENSABLE
+        is_term_level = isinstance(analysis, Regression) and bool(row_set.levels)
+        families = tuple(repr(family) for family in dict.fromkeys(row_set.families) if _is_lasting(family))
+        if row_set.is_withheld or is_term_level or not families:
+            return None
+
+        columns = self._columns
+        if is_dispensable:
+            (name,) = row_set.present
+            columns = self._options.sources(name)
+
+        group = row_set.level_label or row_set.scope.partition(" for ")[2]
+        return SummedRows(
+            bits=row_set.bits(self._table_size),
+            families=families,
+            columns=columns,
+            definition=self._define(analysis, group),
+            is_dispensable=is_dispensable,
+        )
+
+
+def check_plugin(analysis: Analysis, rows: Rows, options: dict[str, Any]) -> Sums[Mapping[str, Any]]:
+    """Run a plug-in, unless the whole table is near an earlier study's cohort.
+
+    Its own choice of rows is unknown. The check covers the columns that it has read before its first sum.
+    """
+    sums = analysis(rows, options)
+    if not isinstance(sums, Generator):
+        raise AnalysisError("it is not a generator: yield a list of arrays, and return the tables")
+
+    history = cast(SiteRows, rows).history
+    try:
+        arrays = next(sums)
+        require_summable(arrays)  # while the site can still correct its table
+
+        table = _as_cohort(history.whole_table())
+        comparison = yield from compare_sets(history, [table], table)
+        if pair := comparison.near.get(table):
+            yield from _refuse(history, pair, "its rows", "put back the data of that study")
+        persons = comparison.persons[table]
+
+        recorded_columns = table.columns if table in comparison.repeated else None
+        while True:
+            table = _as_cohort(history.whole_table())
+            if table.columns != recorded_columns:
+                history.record(table, {table: persons})
+                recorded_columns = table.columns
+
+            totals = yield arrays
+            arrays = sums.send(totals)
+    except StopIteration as end:
+        return cast(Mapping[str, Any], end.value)
+
+
+def _as_cohort(table: SummedRows) -> SummedRows:
+    return replace(table, families=_cohort_families(table.columns), definition=_NO_CONDITIONS)
+
+
+def _cohort_families(columns: Iterable[str]) -> tuple[str, ...]:
+    return tuple(f"cohort {name}" for name in columns)
+
+
+def _sources(options: Options, analyses: Iterable[Method]) -> tuple[str, ...]:
+    """Return the declared columns whose values some entries use."""
+    sources: set[str] = set()
+    for analysis in analyses:
+        for name in options.used_columns(analysis):
+            sources.update(options.sources(name))
+    return tuple(sorted(sources))
+
+
+def _is_lasting(family: object) -> bool:
+    """Return whether a family is that of all Cox models, of the sums of one column, or of the curves of one time."""
+    return family == "cox" or (isinstance(family, tuple) and family[0] in ("column", "curve"))
+
+
+def _list_groups(
+    analysis: Method, rows: Columns, sites: Sequence[str], own_site: str
+) -> Iterator[tuple[str, str, Columns]]:
+    """Yield the table, the label and the rows of each group of an entry. The rows without a value of ``by`` are one."""
+    by = columns_by_key(analysis).get("by")
+    if by and not isinstance(analysis, Count):  # a count shows nothing of a group but its size
+        table = analysis.subgroup_table if isinstance(analysis, Regression) else analysis.name
+        for code, label in enumerate([*rows.options.labels(by), f"{by} missing"]):
+            yield table, label, rows.subset(rows[by] == code)
+
+    if isinstance(analysis, Regression) and analysis.site_estimates:
+        for site in sites:
+            yield analysis.site_table, site, rows.subset(np.full(len(rows), site == own_site))
+
+
+def _choose_withheld(groups: Mapping[str, SummedRows], comparison: Comparison) -> dict[str, str]:
+    """Return the reasons for the groups of one table that are near earlier ones, and for one that protects them.
+
+    All rows minus the shown groups are the withheld groups. So these too must differ in enough persons together.
+    """
+    near = {label: comparison.near[rows] for label, rows in groups.items() if rows in comparison.near}
+    reasons = dict.fromkeys(near, NEAR_EARLIER)
+    if not near or sum(pair.difference for pair in near.values()) >= MIN_ROWS:
+        return reasons
+
+    changed = {}
+    for label, rows in groups.items():
+        persons = comparison.persons[rows]
+        if label not in near and rows not in comparison.repeated and persons >= MIN_ROWS:
+            changed[label] = persons
+    if changed:
+        reasons[min(changed, key=changed.__getitem__)] = COMPLEMENT
+    return reasons
+
+
+def _withhold_means(near: RowSet, row_sets: Iterable[RowSet]) -> None:
+    """Withhold a mean, with those of the same table and column from which it would follow."""
+    for row_set in row_sets:
+        is_same_column = (row_set.scope, row_set.present) == (near.scope, near.present)
+        if is_same_column and row_set.dispensability >= near.dispensability:
+            row_set.is_withheld = True
+
+
+def _refuse(history: History, pair: Pair, subject: str, remedy: str) -> Sums[NoReturn]:
+    study = yield from name_earlier_study(pair)
+    if pair.own_difference > 0 and not history.allows_difference:
+        history.report(study)
+
+    raise AnalysisError(
+        f"{subject} differ from those of the earlier study {study} by fewer than {MIN_ROWS} persons, whom the two "
+        f"results would reveal, so no value was summed. Wait until {MIN_ROWS} persons differ, or {remedy}. Or ask the "
+        "sites that have these persons, whose logs say so, to run p2pfl-node study approve --allow-difference for this "
+        "study; then delete it, and start it again"
+    )
