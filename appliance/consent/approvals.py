@@ -3,6 +3,7 @@
     approved/<64 hex digits>          named by the study's digest; contains its name, the approver and the time
     approved/<64 hex digits>.refused  excludes the study from automatic approval, and from a restore
     approved/<64 hex digits>.variants extends the approval to variants; contains a ``VariantApproval`` as JSON
+    approved/<64 hex digits>.repeat   exists while the operator tells the cluster that a sum may differ by this site
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
 study on the operator's behalf. It can repeat an approved one, even after its deletion, for as long as the file exists.
@@ -31,6 +32,7 @@ _FORMAT_SUFFIX = ", format 2"
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 _VARIANTS_SUFFIX = ".variants"
 _REFUSAL_SUFFIX = ".refused"
+_REPEAT_SUFFIX = ".repeat"
 
 
 class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -120,6 +122,21 @@ class Approvals:
         if not self.is_automatic(study):
             suffix = "" if self.predates_shared_budgets(study) else _FORMAT_SUFFIX
             self._write(self._path(study.digest), f"{study.name}, approved by {approved_by}", note, suffix)
+
+    @contextlib.contextmanager
+    def allowing_repeat(self, study: Study, allowed_by: str) -> Iterator[None]:
+        """Let the node sign ``SetApproval.allows_repeat`` for a study within this context. Raises OperatorError."""
+        path = self._path(study.digest).with_suffix(_REPEAT_SUFFIX)
+        self._write(path, f"{study.name}, allowed by {allowed_by}", note="")
+        try:
+            yield
+        finally:
+            with self._translate_os_errors():
+                remove_durably(path)
+
+    def is_repeat_allowed(self, study: Digest) -> bool:
+        """Return whether an operator is within ``allowing_repeat`` for the study with this digest."""
+        return os.access(self._path(study).with_suffix(_REPEAT_SUFFIX), os.F_OK)
 
     def add_variants(self, approval: VariantApproval) -> None:
         """Extend a study's approval to its variants. Raises OperatorError."""

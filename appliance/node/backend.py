@@ -34,6 +34,7 @@ from appliance.node.monitor import Monitor
 from appliance.node.proposals.handler import ProposalHandler
 from appliance.node.services import Services
 from appliance.node.status.diagnostics import with_proposals
+from appliance.node.status.exposures import find_own_exposure
 from appliance.node.status.finished_studies import FinishedStudies, FinishedView, with_current_ages
 from appliance.node.status.membership import (
     past_changes,
@@ -92,9 +93,11 @@ class Backend:
         variants: VariantApprover,
         proposals: ProposalHandler,
         load_config: Callable[[], Config],
+        has_repeat_file: Callable[[Digest], bool],
     ) -> None:
         """``load_config``: reads the configuration file again; raises ConfigurationError."""
         self._load_config = load_config
+        self._has_repeat_file = has_repeat_file
         self._config = config
         self._core = core
         self._services = services
@@ -276,8 +279,9 @@ class Backend:
 
         shared = study_details(view, state, residuals, find_ancestry(states, state))
         coverage = self._variants.coverage_of(state)
+        exposure = find_own_exposure(view, state, self._core)
         details = with_source(shared, state, states.values())
-        return msgspec.structs.replace(details, variant_error=coverage.error)
+        return msgspec.structs.replace(details, variant_error=coverage.error, exposure=exposure)
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""
@@ -321,6 +325,8 @@ class Backend:
         if isinstance(request, SetStudyState):
             self._reject_proposal(request.study)
         if isinstance(request, SetApproval):
+            if request.allows_repeat and not self._has_repeat_file(request.digest):
+                raise OperatorError("only root may allow a repeated sum", remedy="use sudo p2pfl-node study")
             proposal = self._proposals.listed().get(request.study)
             if proposal is not None:
                 await self._proposals.decide(proposal, request)

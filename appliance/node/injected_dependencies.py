@@ -83,6 +83,7 @@ class Environment:
         read_published: reads the descriptions of datasets that the operator has published.
         has_earlier_approval: whether an operator approved a study before datasets with one file shared a budget.
         has_approval_file: whether a study has an approval file next to the configuration file.
+        has_repeat_file: whether an operator allows the study with this digest to repeat a sum; see ``Approvals``.
         is_refused: whether a refusal of the study with this digest is recorded next to the configuration file.
     """
 
@@ -99,4 +100,5 @@ class Environment:
     read_published: Callable[[], Published] = Published
     has_earlier_approval: Callable[[Study], bool] = field(default=lambda _: False)
     has_approval_file: Callable[[Study], bool] = field(default=lambda _: False)
+    has_repeat_file: Callable[[Digest], bool] = field(default=lambda _: False)
     is_refused: Callable[[Digest], bool] = field(default=lambda _: False)

@@ -56,6 +56,7 @@ async def run(
         environment = Environment(
             read_published=read_published,
             has_approval_file=approvals.is_approved_by_operator,
+            has_repeat_file=approvals.is_repeat_allowed,
             has_earlier_approval=approvals.predates_shared_budgets,
             is_refused=approvals.is_refused,
             read_variant_approval=approvals.read_variants,

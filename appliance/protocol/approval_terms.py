@@ -1,4 +1,4 @@
-"""What a site's decision on a study may carry besides yes or no: a note, and the approval of variants."""
+"""What a site's decision on a study may carry besides yes or no: a note, variants, and a repeated sum."""
 
 from typing import Annotated
 
@@ -40,6 +40,7 @@ class ApprovalTerms(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         variant_of: set if the site has approved the study only as a variant. It outlasts a refusal, because the study
             must not continue without the site.
         allowed_arguments: the values that the site has last allowed for the variants of a script.
+        allows_repeat: whether the study's sums may differ from earlier ones by only this site.
     """
 
     note: str = ""
@@ -47,3 +48,4 @@ class ApprovalTerms(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     variants_used: int = 0
     variant_of: Original | None = None
     allowed_arguments: AllowedArguments = {}
+    allows_repeat: bool = False

@@ -44,6 +44,8 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
         variant_of: set if the node decides by itself, because the site has approved this study's variants, or has
             withdrawn that approval.
         allowed_arguments: with ``variants``, the values that they may give a script's arguments. From protocol 7.
+        allows_repeat: set if an operator agrees that the study's sums differ from earlier ones by only this site. It
+            lasts until the site reverses its decision, or refuses without it. From protocol 8.
     """
 
     study: StudyName
@@ -53,6 +55,7 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
     variants: VariantCount | UnsetType = UNSET
     variant_of: Original | UnsetType = UNSET
     allowed_arguments: AllowedArguments | UnsetType = UNSET
+    allows_repeat: Literal[True] | UnsetType = UNSET
 
 
 class SetStudyState(_Request, frozen=True, tag="Steer"):

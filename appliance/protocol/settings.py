@@ -414,6 +414,11 @@ class TaskSettings(Section, frozen=True):
         return self.bundle or self.code
 
     @property
+    def reads_public_digits(self) -> bool:
+        """Whether the task is a built-in one that reads only MNIST or the bundled digits."""
+        return self.is_built_in and self.name in _DIGITS_TASKS
+
+    @property
     def has_trees(self) -> bool:
         """Whether the options select gradient-boosted trees. It decides the task's type and the study's kind."""
         return self.name == "tabular" and self.options.get("model") == "trees"

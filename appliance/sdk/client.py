@@ -243,6 +243,8 @@ class NodeApi:
         fields = {"study": details.study.name, "digest": details.study.digest}
         if details.initial_model is not None:
             fields["initial_model"] = details.initial_model
+        if details.exposure is not None:
+            fields["has_exposure"] = "1"
 
         query = urllib.parse.urlencode(fields)
         with self._open("POST", f"/v1/reviews?{query}", timeout_s=TIMEOUT_S) as response:

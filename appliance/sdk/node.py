@@ -437,12 +437,13 @@ class Node:
         for warning in await_readiness(self._api, study).warnings:
             warnings.warn(warning, stacklevel=2)
 
-    def refuse(self, study: str, *, note: str = "") -> None:
+    def refuse(self, study: str, *, note: str = "", allow_repeat: bool = False) -> None:
         """Deny a study any further use of this site's data. That includes deleted studies with its name.
 
-        All members read the ``note``.
+        All members read the ``note``. With ``allow_repeat``, the study may repeat a sum without this site, which
+        reveals this site's part of the earlier sum to all members.
         """
-        refusal = approval.refuse(self._file, study, note)
+        refusal = approval.refuse(self._file, study, note, allow_repeat=allow_repeat)
         if refusal.warning:
             warnings.warn(refusal.warning, stacklevel=2)
 

@@ -26,7 +26,9 @@ def trusted_sites_warning(study: Study, members: int) -> str:
     )
 
 
-def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = None) -> None:
+def warn_of_second_sum(
+    api: NodeApi, site: NodeName, only_study: str | None = None, *, allows_repeat: bool = False
+) -> None:
     """Print a warning to stderr if a study can't do without ``site``, or may repeat a sum after the site has left.
 
     ``only_study`` is the study that the site refuses; None if the site leaves the cluster.
@@ -44,7 +46,13 @@ def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = No
         # The same-cohort rule requires a second sum on a model to have the same sites. A removal lifts that rule only
         # in a study from before protocol 3, which has no ``initial_sites``.
         summed = [details for details in summed if not details.view.initial_sites]
-    if summed:
+    if summed and only_study and not allows_repeat:
+        text = (
+            f"if {only_study} must repeat a round, as after a rollback, it waits rather than reveal the last update of "
+            f"{site}. Its sites can then stop it at its best model, or {site} can refuse it again with --allow-repeat."
+        )
+        click.echo(format_warning(text), err=True)
+    elif summed:
         names = [details.study.name for details in summed]
         noun = "study" if len(names) == 1 else "studies"
         text = (

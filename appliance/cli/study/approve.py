@@ -113,7 +113,7 @@ def approve(
     if variants and details.study.privacy.epsilon is None:
         click.echo("Variants are approved only while this site's data is unchanged.")
 
-    if details.view.state != "finished":
+    if details.view.state != "finished" and details.view.includes(config.node):
         _print_readiness(api, name)
     elif was_finished and not variants:
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
@@ -121,7 +121,7 @@ def approve(
 
 
 def _describe_next(view: StudyView) -> str:
-    if view.undecided:
+    if view.undecided and not view.exposures:
         return f"It waits for {format_names(view.undecided)}."
     if view.phrase == "next":
         return "It is the next study to run."
@@ -177,14 +177,19 @@ def _print_readiness(api: NodeApi, name: str) -> None:
 )
 @config_option
 @click.argument("name")
+@click.option(
+    "--allow-repeat",
+    is_flag=True,
+    help="Let the study repeat a sum without this site. All members can then compute this site's part of that sum.",
+)
 @note_option
-def refuse(file: Path, name: str, note: str) -> None:
+def refuse(*, file: Path, name: str, allow_repeat: bool, note: str) -> None:
     """Deny a study access to this site's data, revoking any earlier approval, also of deleted studies with its name."""
     config = load(file)
     api = NodeApi(config.state)
-    disclosure.warn_of_second_sum(api, config.node, name)
+    disclosure.warn_of_second_sum(api, config.node, name, allows_repeat=allow_repeat)
 
-    refusal = approval.refuse(file, name, note)
+    refusal = approval.refuse(file, name, note, allow_repeat=allow_repeat)
     if refusal.warning:
         click.echo(format_warning(refusal.warning), err=True)
     if refusal.study is None:

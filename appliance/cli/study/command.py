@@ -168,7 +168,7 @@ def _read_study(study_file: Path) -> tuple[Study, Buffer | None, Bundle | None]:
 
 def _print_started(view: StudyView) -> None:
     state = view.text
-    if view.undecided and view.awaits_approval:
+    if view.undecided and view.awaits_approval and not view.exposures:
         state = f"waits for {format_names(view.undecided)}"
     click.echo(wrap(f"started the study {view.name}; it {state}", indent=2))
 

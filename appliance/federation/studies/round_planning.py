@@ -3,12 +3,14 @@
 from collections.abc import Iterable
 
 from appliance.common.ids import NodeName, Round
+from appliance.federation.studies.repeated_sums import SumHistory
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.sum_subjects import find_comparisons
 from appliance.protocol.model_metadata import FINAL_EVALUATION, MaskedSum
 
 
-def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None) -> RoundPlan:
+def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None, history: SumHistory) -> RoundPlan:
     """Return the plan for a study's next round.
 
     Args:
@@ -43,6 +45,11 @@ def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None
 
     vote = None if masked_sum is None else state.vote(masked_sum)
 
+    comparisons = find_comparisons(history, state, first_cohort) if masked_sum is None else ()
+    allowing_repeat: frozenset[NodeName] = frozenset()
+    if comparisons:
+        allowing_repeat = frozenset(site for site, terms in state.progress.terms.items() if terms.allows_repeat)
+
     return RoundPlan(
         study=state.study,
         initial=state.initial,
@@ -61,4 +68,6 @@ def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None
         has_outdated_metrics=state.lineage.tracker.is_outdated,
         data_changed_at=state.progress.data.changed_at,
         is_variant=state.is_variant,
+        comparisons=comparisons,
+        allowing_repeat=allowing_repeat,
     )

@@ -37,7 +37,7 @@ def is_allowed_before_upgrade(request: Request | Change) -> bool:
     """Return whether a request changes only the members or their certificates, or refuses, pauses or stops a study."""
     match request:
         case SetApproval():
-            return not request.approves
+            return not request.approves and not request.allows_repeat
         case SetStudyState():
             return request.to in ("pause", "stop")
         case _:

@@ -109,6 +109,8 @@ def record_terms(studies: _Studies, state: StudyState, site: NodeName, decision:
     is_reversal = state.approvals.get(site) != decision.approves
     if decision.note is not UNSET or is_reversal:
         terms = replace(terms, note=decision.note or "")
+    if decision.allows_repeat or is_reversal or not decision.approves:
+        terms = replace(terms, allows_repeat=decision.allows_repeat is True)
 
     if decision.approves:
         terms = replace(terms, variant_of=None)

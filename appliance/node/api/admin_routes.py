@@ -223,8 +223,12 @@ async def _record_review(state: Path, lock: asyncio.Lock, request: web.Request) 
     if "initial_model" in request.query:
         initial_model = _parse_query_value(request.query["initial_model"], Digest)
 
+    review = Review(digest=digest, initial_model=initial_model)
+    if "has_exposure" in request.query:
+        review = msgspec.structs.replace(review, has_exposure=True)
+
     async with _audited(request, f"reviews the study {study} ({digest})"), lock:
-        await asyncio.to_thread(write_review, state, study, Review(digest=digest, initial_model=initial_model))
+        await asyncio.to_thread(write_review, state, study, review)
     return web.Response(status=204)
 
 
@@ -275,16 +279,23 @@ async def _model_response(request: web.Request, digest: Digest, content: Buffer)
         return web.Response(body=chunks(), content_type="application/octet-stream", headers=headers)
 
 
+def _describe_decision(decision: SetApproval) -> str:
+    verb = "approves" if decision.approves else "refuses"
+    description = f"{verb} the study {decision.study} ({decision.digest})"
+    if decision.variants is not msgspec.UNSET:
+        description += f", with {format_variants(decision.variants, decision.allowed_arguments or None)}"
+    if decision.allows_repeat:
+        description += ", and allows a sum that differs by only this site"
+    return description
+
+
 def describe_request(request: Request) -> str:
     """Describe an operator request for the audit log."""
     match request:
         case StartStudy(study=study):
             description = f"starts the study {study.name}"
-        case SetApproval(study=name, digest=digest, approves=approves):
-            verb = "approves" if approves else "refuses"
-            description = f"{verb} the study {name} ({digest})"
-            if request.variants is not msgspec.UNSET:
-                description += f", with {format_variants(request.variants, request.allowed_arguments or None)}"
+        case SetApproval():
+            description = _describe_decision(request)
         case SetStudyState(study=name, to=to):
             description = f"asks to {to} the study {name}"
         case RollBack(version, rolled_back):

@@ -9,14 +9,9 @@ from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_risks, shared_totals
 from appliance.sdk.review.code import code_risks, describe_failure, describe_packages, describe_task, script_rules
 from appliance.sdk.review.cohort import cohort_risks, table_topics
+from appliance.sdk.review.exposure import exposure_risks
 from appliance.sdk.review.findings import LocalFindings, public_findings
-from appliance.sdk.review.risks import (
-    may_sum_other_sites,
-    privacy_risks,
-    repetition_warning,
-    result_risks,
-    validation_minimum_risks,
-)
+from appliance.sdk.review.risks import privacy_risks, result_risks, validation_minimum_risks
 from appliance.sdk.review.shared_data import shared_data
 from appliance.sdk.review.sites import NOT_APPROVED, describe_decision, find_decision, site_topics
 from appliance.sdk.review.summary import shorten, summarize
@@ -39,16 +34,11 @@ def build_review(
     if local is None:
         local = public_findings(details)
 
-    repetition = ""
-    if details.study.kind.has_model:
-        comparable = [other.study for other in studies if may_sum_other_sites(details, other)]
-        repetition = repetition_warning(details.study, comparable)
-
-    summary = summarize(details, site, local, may_repeat=bool(repetition))
+    summary = summarize(details, site, local)
     sections = [
         _section("overview", "Study", _overview(details, summary, local)),
         _section("shared", "What leaves this site", _shared(details, site)),
-        _section("risks", "Risks", _risks(details, studies, site, local, repetition)),
+        _section("risks", "Risks", _risks(details, studies, site, local)),
         _section("work", "What the study does", _work(details.study, site, local)),
         _section("readiness", "Whether this site can run it", local.readiness),
         _section("sites", "Decisions and participation", site_topics(details, studies)),
@@ -106,10 +96,9 @@ def _shared(details: StudyDetails, site: NodeName) -> Iterator[Topic]:
     yield Topic("if it fails", list(describe_failure(details.study)))
 
 
-def _risks(
-    details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings, repetition: str
-) -> Iterator[Topic]:
+def _risks(details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings) -> Iterator[Topic]:
     study = details.study
+    yield Topic("repeated sum", list(exposure_risks(details, site)))
     yield Topic("from its code", list(code_risks(study)))
     yield Topic("script's rules", list(script_rules(study)))
     yield from local.risks
@@ -119,7 +108,6 @@ def _risks(
         yield Topic("few samples", list(validation_minimum_risks(study)))
         yield Topic("to privacy", list(privacy_risks(study, site)))
         yield from cohort_risks(study, others)
-        yield Topic("same start", [repetition])
         yield Topic("to the result", list(result_risks(study)))
         yield Topic("of delay", [_describe_delay(study)])
     else:
@@ -171,7 +159,8 @@ def _describe_rounds(study: Study) -> str:
 
 def _is_open(details: StudyDetails, site: NodeName) -> bool:
     view = details.view
-    return site in view.sites and view.state != "finished" and not view.is_archived
+    is_asked = site in view.sites or details.exposure is not None
+    return is_asked and view.state != "finished" and not view.is_archived
 
 
 def _prepare_commands(details: StudyDetails) -> Iterator[ReviewCommand]:
@@ -201,11 +190,12 @@ def _commands(details: StudyDetails, site: NodeName) -> Iterator[ReviewCommand]:
             yield withdrawal
         return
 
-    absence = details.view.sites[site].absence
-    if absence != "refused":
+    site_view = details.view.sites.get(site)
+    absence = None if site_view is None else site_view.absence
+    if site_view is not None and absence != "refused":
         yield from _prepare_commands(details)  # first, because a proposal's approval already runs its code
 
-    if absence not in NOT_APPROVED:
+    if absence not in NOT_APPROVED and details.exposure is None:
         yield withdrawal
         return
 

@@ -1,16 +1,14 @@
 """What differential privacy and secure aggregation do not prevent in a training or an evaluation."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
-from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.small_counts import MIN_SHARED_SAMPLES, MIN_VALIDATION_SAMPLES
 from appliance.protocol.expectations import RANGE_RISK, has_range
 from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
-from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.protocol.study import Study
 from appliance.sdk.review.shared_data import sends_update
-from appliance.sdk.views.studies import StudyDetails
 
 _NO_NORM_LIMITS = "The study has no norm limits"
 
@@ -172,64 +170,6 @@ def result_risks(study: Study) -> Iterator[str]:
         yield f"{text}, up to that of {cap} rows."
     else:
         yield f"{text}. The study sets no limit (aggregation.most_samples)."
-
-
-def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
-    """Return whether the sums of two studies may cover different sites."""
-    named = first.study.privacy.sites
-    if not named or named != second.study.privacy.sites:
-        return True
-
-    has_variant = bool(first.view.variant_sites or second.view.variant_sites)  # it needs all of its training sites
-    need_all_sites = _needs_all_named_sites(first.study) and _needs_all_named_sites(second.study)
-    if not has_variant and not need_all_sites:
-        return True
-    if first.study.validation_sites != second.study.validation_sites:
-        return True
-
-    participations = [*first.view.participation.values(), *second.view.participation.values()]
-    return any(each.trains and each.present < each.rounds for each in participations)
-
-
-def _needs_all_named_sites(study: Study) -> bool:
-    sites = study.training_sites(study.privacy.sites or ())
-    return study.updates_needed(len(sites)) >= len(sites)
-
-
-def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
-    """Return a warning if the study may train from another study's base model, with its seed and on its data."""
-    if not _is_repeatable(study):
-        return ""
-
-    names = [other.name for other in studies if other.name != study.name and _may_repeat(study, other)]
-    if not names:
-        return ""
-    verb = "starts" if study.initial is None else "may start"
-    return (
-        f"This study {verb} from the same model and random seed as {format_names(names)}. If their sites differ, "
-        "comparing the results can reveal a site's update."
-    )
-
-
-def _is_repeatable(study: Study) -> bool:
-    """Return whether a study trains, and depends on its seed. No seed repeats a private script's batches or noise."""
-    return not study.is_evaluation_only and not study.is_private_script
-
-
-def _may_repeat(study: Study, other: Study) -> bool:
-    if study.training.seed != other.training.seed:
-        return False
-    if (study.task.name, study.task.data) != (other.task.name, other.task.data):
-        return False
-    if not _is_repeatable(other):
-        return False
-    if study.initial is None:
-        ignored = {"threshold": None}  # it does not affect training
-        return other.initial is None and (study.task.options | ignored) == (other.task.options | ignored)
-
-    # A file's name says nothing about its content, which may be any model of the other study.
-    is_file = not study.initial.startswith(STUDY_REF_PREFIX)
-    return is_file or study.initial in (other.initial, f"{STUDY_REF_PREFIX}{other.name}")
 
 
 def _rollback_risks(study: Study) -> Iterator[str]:

@@ -8,6 +8,7 @@ from appliance.common.invisible_characters import escape_invisible
 from appliance.protocol.guarantee import IF_SCRIPT_COMPLIES, format_epsilon, with_note
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.methods.privacy import has_too_few_to_hide
+from appliance.sdk.review.exposure import describe_revealed
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
 from appliance.sdk.review.shared_data import column_statistics, sends_update
@@ -30,16 +31,14 @@ _MAX_CHARS = {
 _CONTINUED = " ... (more below)"
 
 
-def summarize(details: StudyDetails, site: NodeName, local: LocalFindings, *, may_repeat: bool) -> list[Topic]:
+def summarize(details: StudyDetails, site: NodeName, local: LocalFindings) -> list[Topic]:
     """Return the summary at full length. What is unusual precedes all text of the study's author."""
     study = details.study
     inputs = find_inputs(details, site, local)
 
     unusual = [*unusual_settings(study, inputs), *local.unusual]
-    if may_repeat:
-        unusual.append(
-            "It may repeat another study's training. If their sites differ, that can reveal a site's update."
-        )
+    if details.exposure is not None:
+        unusual.insert(0, f"This site is asked, because {details.exposure.reason}.")
 
     return [
         Topic("asked by", [_describe_author(details)]),
@@ -187,6 +186,8 @@ def _describe_audience(study: Study) -> str:
 def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
     study = details.study
     epsilon = study.privacy.epsilon
+    if details.exposure is not None and not _takes_part(details, site):
+        return f"If this site approves, {describe_revealed(details.exposure)}."
     if not _takes_part(details, site):
         return "None to this site's data. The rest applies to the study's sites."
     if not study.task.is_built_in:

@@ -207,6 +207,7 @@ class Cluster:
                 clock=lambda: Monotonic(self.loop.time()),
                 wall=wall,
                 has_approval_file=approvals.is_approved_by_operator,
+                has_repeat_file=approvals.is_repeat_allowed,
                 read_variant_approval=approvals.read_variants,
                 random=Random(process.random.getrandbits(64)),
             )

@@ -109,13 +109,21 @@ async def read_evidence(cluster: Cluster, name: NodeName, study: StudyName) -> b
     return await asyncio.to_thread(b"".join, cluster[name].evidence_chunks(study))
 
 
-async def set_approval(cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool) -> None:
+async def set_approval(
+    cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool, allows_repeat: bool = False
+) -> None:
     """Approve or refuse a study at a site. Raises OperatorError."""
     definition = next((each.study for each in _node(cluster, name).studies() if each.study.name == study), None)
     if definition is None:
         raise OperatorError(f"there is no study {study}")
     (_allow if approves else _forbid)(cluster, name, definition)
-    await submit_request(cluster, name, SetApproval(study, definition.digest, approves))
+    decision = SetApproval(study, definition.digest, approves)
+    if not allows_repeat:
+        await submit_request(cluster, name, decision)
+        return
+
+    with _approvals(cluster, name).allowing_repeat(definition, "its operator"):
+        await submit_request(cluster, name, msgspec.structs.replace(decision, allows_repeat=True))
 
 
 def _approvals(cluster: Cluster, name: NodeName) -> Approvals:

@@ -8,7 +8,6 @@ from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.review.builder import build_review
 from appliance.sdk.review.findings import LocalFindings
-from appliance.sdk.review.risks import repetition_warning
 from appliance.task_types.study_keys import STUDY_KEYS
 from tests.unit.node.api.entries import details
 
@@ -111,12 +110,6 @@ def test_review_tells_three_guarantees_apart_and_lists_the_rules_of_a_private_sc
     assert marks(PRIVATE) == set()
     assert marks(REPORTING_SCRIPT) == {AS_REPORTED, "not charged"}
     assert marks(changed(REPORTING_SCRIPT, "privacy.mechanism", "dp-sgd")) == {IF_SCRIPT_COMPLIES, "random_split"}
-
-
-def test_private_script_repeats_no_other_study():
-    other = changed(REPORTING_SCRIPT, "name", "other")
-    assert repetition_warning(REPORTING_SCRIPT, [other])
-    assert not repetition_warning(changed(REPORTING_SCRIPT, "privacy.mechanism", "dp-sgd"), [other])
 
 
 @pytest.mark.parametrize("key", UNUSUAL)

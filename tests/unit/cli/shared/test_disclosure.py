@@ -5,9 +5,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.jobs.row_counts import no_metrics_warning, rounding_report
-from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Aggregation, Privacy, Rounds
 from appliance.protocol.study import Study
-from appliance.sdk.review.risks import privacy_risks, repetition_warning, result_risks
+from appliance.sdk.review.risks import privacy_risks, result_risks
 from appliance.sdk.review.shared_data import shared_data
 from tests.unit.node.api.entries import details
 
@@ -61,30 +61,6 @@ def test_shared_data_of_an_evaluation_has_the_total_only_if_it_leaves(privacy: P
     lines = shared_texts(study, "node0")
     assert any("in all" in line for line in lines) is has_total
     assert any("outside the validation split" in line for line in lines) is bool(rows)
-
-
-@pytest.mark.parametrize(
-    ("changes", "warns"),
-    [
-        ({}, True),
-        ({"training": Training(learning_rate=0.5)}, True),
-        ({"initial": "study:first"}, True),
-        ({"initial": "exported.safetensors"}, True),
-        ({"initial": "study:third"}, False),
-        ({"training": Training(seed=1)}, False),
-        ({"task": TaskSettings(data="other")}, False),
-        ({"initial": "study:first", "rounds": Rounds(last=0)}, False),
-    ],
-)
-def test_repetition_warning_needs_same_data_seed_and_possible_base(changes: dict[str, object], warns: bool) -> None:
-    study = replace(FIRST, name="second", **changes)
-    assert bool(repetition_warning(study, [FIRST, study])) is warns
-
-
-def test_repetition_warning_ignores_the_threshold() -> None:
-    task = replace(FIRST.task, options={**FIRST.task.options, "threshold": 0.2})
-    study = replace(FIRST, name="second", task=task)
-    assert repetition_warning(study, [FIRST])
 
 
 @pytest.mark.parametrize(
