@@ -232,9 +232,16 @@ def _load_session(
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
-        is_earlier = Approvals.of_node(file, config.studies).predates_shared_budgets
+        approvals = Approvals.of_node(file, config.studies)
         return AnalysisSession(
-            study, config.data, folder, code_dir, config.node, watch=watch, has_earlier_approval=is_earlier
+            study,
+            config.data,
+            folder,
+            code_dir,
+            config.node,
+            watch=watch,
+            has_earlier_approval=approvals.predates_shared_budgets,
+            read_permission=approvals.read_allowed_difference,
         )
 
     history = SampleHistory(folder, study)

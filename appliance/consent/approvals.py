@@ -4,6 +4,7 @@
     approved/<64 hex digits>.refused  excludes the study from automatic approval, and from a restore
     approved/<64 hex digits>.variants extends the approval to variants; contains a ``VariantApproval`` as JSON
     approved/<64 hex digits>.repeat   exists while the operator tells the cluster that a sum may differ by this site
+    approved/<64 hex digits>.differ   lets one start of an analysis differ from earlier ones in a few persons
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
 study on the operator's behalf. It can repeat an approved one, even after its deletion, for as long as the file exists.
@@ -13,6 +14,7 @@ import contextlib
 import os
 import pwd
 import re
+import secrets
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -33,6 +35,7 @@ _FILE_NAME = re.compile("[0-9a-f]{64}")
 _VARIANTS_SUFFIX = ".variants"
 _REFUSAL_SUFFIX = ".refused"
 _REPEAT_SUFFIX = ".repeat"
+_DIFFERENCE_SUFFIX = ".differ"
 
 
 class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -138,6 +141,16 @@ class Approvals:
         """Return whether an operator is within ``allowing_repeat`` for the study with this digest."""
         return os.access(self._path(study).with_suffix(_REPEAT_SUFFIX), os.F_OK)
 
+    def allow_difference(self, study: Study, allowed_by: str) -> None:
+        """Let an analysis differ from earlier ones in a few of this site's persons, once. Raises OperatorError."""
+        path = self._path(study.digest).with_suffix(_DIFFERENCE_SUFFIX)
+        self._write(path, f"{study.name}, allowed by {allowed_by} as {secrets.token_hex(8)}", note="")
+
+    def read_allowed_difference(self, study: Study) -> str:
+        """Return a text that identifies the latest ``allow_difference``; empty if there is none. Raises StateError."""
+        content = read_if_exists(self._path(study.digest).with_suffix(_DIFFERENCE_SUFFIX))
+        return (content or b"").decode(errors="replace")
+
     def add_variants(self, approval: VariantApproval) -> None:
         """Extend a study's approval to its variants. Raises OperatorError."""
         with self._translate_os_errors():
@@ -179,8 +192,9 @@ class Approvals:
     def remove(self, study: Study) -> None:
         """Revoke a study's approval, if it has one. Raises OperatorError."""
         with self._translate_os_errors():
-            if self._variants_path(study.digest).exists():
-                remove_durably(self._variants_path(study.digest))
+            for suffix in (_VARIANTS_SUFFIX, _DIFFERENCE_SUFFIX):
+                if (path := self._path(study.digest).with_suffix(suffix)).exists():
+                    remove_durably(path)
             if self._path(study.digest).exists():
                 remove_durably(self._path(study.digest))
             elif self._directory.is_dir():
@@ -194,6 +208,7 @@ class Approvals:
         with self._translate_os_errors():
             for path in self._find_named(name):
                 remove_durably(path)
+                path.with_suffix(_DIFFERENCE_SUFFIX).unlink(missing_ok=True)
                 digests.append(f"sha256:{path.name}")
         return digests
 

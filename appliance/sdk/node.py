@@ -411,6 +411,7 @@ class Node:
         variants: int | None = None,
         note: str = "",
         allow: Mapping[str, Iterable[object]] | None = None,
+        allow_difference: bool = False,
     ) -> None:
         """Allow a study to use this site's data, and start it if it is a proposal. Review its ``settings`` first.
 
@@ -425,6 +426,8 @@ class Node:
                 of variants.
             note: A text that all members read.
             allow: The values that variants may give a script's arguments, such as ``{"--lr": [0.1, 0.03]}``.
+            allow_difference: Lets one run of this analysis differ from earlier ones in fewer than 10 of this site's
+                persons, whose values all members can then compute.
         """
         if variants == 0 and not allow:
             approval.withdraw_variants(self._file, study, note)
@@ -432,7 +435,10 @@ class Node:
 
         if warning := approval.short_prefix_warning(digest):
             warnings.warn(warning, stacklevel=2)
-        if warning := approval.approve(self._file, study, digest, variants=variants, note=note, allow=allow):
+        warning = approval.approve(
+            self._file, study, digest, variants=variants, note=note, allow=allow, allow_difference=allow_difference
+        )
+        if warning:
             warnings.warn(warning, stacklevel=2)
         for warning in await_readiness(self._api, study).warnings:
             warnings.warn(warning, stacklevel=2)

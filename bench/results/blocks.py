@@ -460,6 +460,13 @@ BLOCKS: Mapping[str, str] = {
         "[The checks of `federate`](training-programs.md#verified-facts) add {verification[resnet18 percent]:.1f} % "
         "to the CPU time of a round of ResNet-18 on 1,024 images of 32 by 32 pixels."
     ),
+    "analysis_history": (
+        "For a summary, curves and a Cox model of ten million rows, [the comparison with earlier analyses]"
+        "(analyses.md#differences-from-earlier-studies) multiplies a site's CPU time by "
+        "{analysis_history[10000000 id ratio]:.2f} with an `id`, and by {analysis_history[10000000 plain ratio]:.2f} "
+        "without. Its record has {analysis_history[10000000 id kB]:.0f} and {analysis_history[10000000 plain kB]:.0f} "
+        "kB, and with 10,000 rows, {analysis_history[10000 id kB]:.0f} and {analysis_history[10000 plain kB]:.0f} kB."
+    ),
     "private_images": (
         "With `--epsilon 8`, [the study of steel](#images) trains only its last layer. Its test accuracy is "
         "{private_images[frozen-federated-private mean]:.1f} % in one run."

@@ -238,6 +238,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     ),
     "private_epoch": Benchmark("python -m bench.private_epoch", _by_case),
     "verification": Benchmark("python -m bench.verification_cost", _by_case),
+    "analysis_history": Benchmark("python -m bench.analysis_history", _by_case),
     "private_tables": Benchmark("python -m bench.private_tables DATA --runs 1", dict, opt_in=True),
     "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 1 --out OUT", _peers, opt_in=True),
 }

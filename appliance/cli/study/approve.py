@@ -70,9 +70,22 @@ def _parse_allow(_context: click.Context, _parameter: click.Parameter, texts: tu
     help="With --variants: the values, separated by commas, that a script's variants may give one of its arguments. "
     "Repeat for several arguments. It replaces an earlier list.",
 )
+@click.option(
+    "--allow-difference",
+    is_flag=True,
+    help="Let one run of this analysis differ from earlier ones in fewer than 10 of this site's persons, as after a "
+    "withdrawal. All members can then compute those persons' values.",
+)
 @note_option
 def approve(
-    *, file: Path, name: str, digest: str, variants: int | None, allow: dict[str, list[str]], note: str
+    *,
+    file: Path,
+    name: str,
+    digest: str,
+    variants: int | None,
+    allow: dict[str, list[str]],
+    allow_difference: bool,
+    note: str,
 ) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME.
 
@@ -90,7 +103,10 @@ def approve(
         click.echo(format_warning(warning), err=True)
 
     def submit() -> None:
-        if warning := approval.approve(file, name, digest, variants=variants, note=note, allow=allow):
+        warning = approval.approve(
+            file, name, digest, variants=variants, note=note, allow=allow, allow_difference=allow_difference
+        )
+        if warning:
             click.echo(format_warning(warning), err=True)
 
     config = load(file)
@@ -113,9 +129,12 @@ def approve(
     if variants and details.study.privacy.epsilon is None:
         click.echo("Variants are approved only while this site's data is unchanged.")
 
+    if allow_difference:
+        click.echo(wrap(_describe_difference(details.view)))
+
     if details.view.state != "finished" and details.view.includes(config.node):
         _print_readiness(api, name)
-    elif was_finished and not variants:
+    elif was_finished and not variants and not allow_difference:
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
         click.echo(format_warning(text), err=True)
 
@@ -126,6 +145,13 @@ def _describe_next(view: StudyView) -> str:
     if view.phrase == "next":
         return "It is the next study to run."
     return f"It {view.text.removesuffix('.')}."
+
+
+def _describe_difference(view: StudyView) -> str:
+    text = "One run may differ from earlier analyses in a few of this site's persons, and so reveal their values."
+    if view.state == "finished":
+        text += f" To repeat the study, delete it (p2pfl-node study delete {view.name}), and start the same file again."
+    return text
 
 
 def _start_proposal(api: NodeApi, name: str, submit: Callable[[], None], *, has_terms: bool) -> None:

@@ -26,8 +26,6 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.versioning import NOTES_VERSION, STUDY_DIGEST_VERSION
 
-_ANALYSIS_VERSION = 4
-"""The version of the analyses that protocol 8 continues. It is the last word of their fingerprints."""
 _ClusterRequest = (
     AcceptAnchors | AddMember | AdmitMember | Demote | EnableBft | Finalize | Promote | RemoveMember | UpdateMember
 )
@@ -57,9 +55,7 @@ def find_obstacle(state: StudyState) -> str:
     """Return why a study can't continue under protocol 8; otherwise an empty string."""
     study = state.study
     if not study.kind.has_model:
-        if state.initial.task.endswith(f" {_ANALYSIS_VERSION}"):
-            return ""
-        return "its sums follow the rules of release 0.5 or earlier"
+        return "its sums follow the rules of release 0.8 or earlier"
 
     if _searches_quantiles(state) and _lacks_statistics(state):
         return "it needs the private column statistics of release 0.4 or earlier"

@@ -21,7 +21,7 @@ from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
-from appliance.tables.cell_hashes import MISSING_HASH, Hashes, cell_hashes, hash_numbers, text_hash
+from appliance.tables.cell_hashes import MISSING_HASH, Hashes, cell_hashes, hash_numbers
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.csv_reader import CsvFile
@@ -314,9 +314,8 @@ class TableRows:
 
         parts = []
         for table in self._tables:
-            names, indices = table.identifier_column(column)
-            name_hashes = np.fromiter(map(text_hash, names), np.uint64, count=len(names))
-            parts.append(name_hashes[indices])
+            [(_, cells)] = table.raw_columns(list(table.find_columns([column]).values()))
+            parts.append(cell_hashes(cells, decimal=".", date_format=""))
         hashes: Hashes = np.concatenate(parts)[self._indices]
         return hashes
 

@@ -50,6 +50,8 @@ def advance(state, step):
     RecordStore(trainer).write(START, Record(sources=frozenset(), is_complete=True, training=bytes(8 * step)))
     RecordStore(trainer).write_round(START, step)
     (trainer / "analyses/s.json").write_text(json.dumps({"started_at": step, "files": "", "columns": {}}))
+    (trainer / "analyses/sketches/key").mkdir(parents=True, exist_ok=True)
+    (trainer / f"analyses/sketches/key/{step}.sketch").touch()
     (trainer / "analyses/variants" / START).mkdir(parents=True, exist_ok=True)
     (trainer / "analyses/variants" / START / str(step)).touch()
 
