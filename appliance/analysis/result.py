@@ -3,7 +3,8 @@
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -84,6 +85,16 @@ class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         lengths = {len(column) for column in self.columns.values()}
         if len(lengths) > 1:
             raise ValueError("the columns of a table differ in length")
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return a new dictionary for each row, with its cells by the names of their columns."""
+        cells_by_row = zip(*self.columns.values(), strict=True)
+        return [dict(zip(self.columns, cells, strict=True)) for cells in cells_by_row]
+
+    def with_records(self, records: Sequence[Mapping[str, Cell]]) -> "ResultTable":
+        """Return a copy with the same columns, and these rows."""
+        columns = {name: [record[name] for record in records] for name in self.columns}
+        return msgspec.structs.replace(self, columns=columns)
 
 
 def encode_tables(tables: object) -> bytes:

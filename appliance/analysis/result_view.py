@@ -13,7 +13,8 @@ class ResultView(Struct, frozen=True):
     Attributes:
         sites: the sites whose rows the result covers.
         sums: the number of sums that the analysis took.
-        digest: the SHA-256 of the committed result, which has no intervals or p-values.
+        digest: the SHA-256 of the tables without intervals and p-values. It is that of the committed result, unless
+            a figure is rounded or withheld.
         error: what has failed; empty if all tables are valid.
         tables: the tables by name, with intervals and p-values.
     """

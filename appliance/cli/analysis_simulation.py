@@ -24,7 +24,7 @@ def print_analysis(job: AnalysisSimulationJob, outcome: AnalysisOutcome, folder:
         click.echo(wrap_warning(line), err=True)
 
     study = job.study
-    result = build_result(study.name, job.sites.names, outcome.sums, outcome.tables, outcome.error)
+    result = build_result(study, job.sites.names, outcome.sums, outcome.tables, outcome.error)
     if job.sites.is_partition:
         origin = "random shards of one table"
     else:

@@ -110,8 +110,8 @@ def evidence(
     Anyone can verify the file offline, even years later, given the cluster file or, with a shared CA, the CA
     certificate and the founding members. A study that spans a recovery needs the cluster files from before and after.
 
-    The evidence of an analysis includes its result. If it was exported with --totals, an auditor can recompute the
-    result.
+    The evidence of an analysis includes its result, or only its digest if small counts follow from the exact figures.
+    With --totals, an auditor can recompute the result, but the file is not for publication.
     """
     root = check.RootOfTrust(
         founders=[check.parse_names(value) for value in founders], revoked=revoked, allow_majority=allow_majority

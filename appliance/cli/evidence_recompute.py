@@ -37,6 +37,8 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
         digest: the value of ``--digest``, with which the operator agrees to run the plug-in.
     """
     task = msgspec.json.decode(evidence["study"], type=_Study).task
+    if evidence.get("result_withheld"):
+        raise OperatorError("the file has no totals", remedy="ask a member to export it with --totals")
     if "result" not in evidence:
         raise OperatorError("the file has no result of an analysis, so there is nothing to recompute")
     if not decode_tables(evidence["result"].encode()):
@@ -58,7 +60,8 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
         raise OperatorError(
             "the totals give another result than the signed one", remedy="use the release that the sites ran"
         )
-    click.echo("recomputed: the totals give exactly the signed result\n")
+    click.echo("recomputed: the totals give exactly the signed result")
+    click.echo("Not for publication: small counts follow from its exact figures.\n")
     print_tables(decode_tables(result), sites=())
 
 

@@ -1587,13 +1587,15 @@ class Audit:
                 line += f"; unknown for {counts['unknown']:,}"
             yield line
 
-    def analysis_lines(self, results: set[str], label: str) -> Iterator[str]:
+    def analysis_lines(self, results: set[str], label: str, *, is_withheld: bool) -> Iterator[str]:
         """Verify the results in the files, and yield how the study has ended if it is an analysis."""
         question = self._lineage.last.get("question", {})
         has_result = bool(question.get("is_final"))
         signed_digests = {question["digest"]} if has_result else set()
         result_digests = {digest_of(result.encode()) for result in results}
-        require("the result is missing, or is not the one that was signed", ok=result_digests == signed_digests)
+        has_only_digest = has_result and is_withheld and not results
+        is_signed = has_only_digest or result_digests == signed_digests
+        require("the result is missing, or is not the one that was signed", ok=is_signed)
 
         noun = "sum" if self._sums == 1 else "sums"
         sites = ", ".join(sorted(self._sites)) or "(none)"
@@ -1601,6 +1603,8 @@ class Audit:
 
         if has_result:
             yield f"{label}the result of {sums}: {question['digest']}"
+            if has_only_digest:
+                yield "WITHHELD: the file has only the result's digest, because its exact figures give small counts"
             if error := question.get("error"):
                 yield f"FAILED: {error}"
         elif self._stop_reason:
@@ -1907,7 +1911,8 @@ def _report_lines(
     yield from _version_lines(audit, lineage, label)
 
     results = {header["result"] for header in headers if "result" in header}
-    yield from audit.analysis_lines(results, label)
+    is_withheld = any(header.get("result_withheld") for header in headers)
+    yield from audit.analysis_lines(results, label, is_withheld=is_withheld)
 
     histories = [history for file in files for history in file.histories.values()]
     conflicting_pairs = [pair for header in headers for pair in header["contradictions"]]

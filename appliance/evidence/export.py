@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from appliance.analysis.statistics.publication import protect_result
 from appliance.cluster.raft.disaster_recovery import RECOVERY_TERM_STEP
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.cluster.raft.hash_chain import hash_entry
@@ -27,6 +28,7 @@ from appliance.system.checksummed import Absent
 
 FORMAT = "p2pfl-node evidence 1"
 CHUNK_BYTES = 2**18
+_NOT_FOR_PUBLICATION = "Not for publication: the exact totals and the result can describe single people."
 
 Json = dict[str, Any]
 
@@ -113,7 +115,7 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
 
 
 def _analysis_fields(request: ExportRequest) -> Json:
-    """Return an analysis's result if it has one, and its totals if they are requested."""
+    """Return an analysis's result if it may be published, and its result and totals if they are requested."""
     name = request.study.name
     if request.totals and request.study.kind.has_model:
         raise OperatorError(f"{name} is not an analysis, so it has no totals")
@@ -131,13 +133,27 @@ def _analysis_fields(request: ExportRequest) -> Json:
             f"this node has not received version {head.version} of {name}", remedy="retry, or use another node"
         )
 
-    fields = {}
+    fields: Json = {}
     result = Transcript.decode(content).result
     if result is not None:
-        fields["result"] = result.decode(errors="replace")
+        if request.totals or _is_shown_as_signed(result, request.study):
+            fields["result"] = result.decode(errors="replace")
+        else:
+            fields["result_withheld"] = True
     if request.totals:
+        fields["notice"] = _NOT_FOR_PUBLICATION
         fields["totals"] = _base64(content)
     return fields
+
+
+def _is_shown_as_signed(result: bytes, study: Study) -> bool:
+    """Return whether a signed result has no figure from which a hidden count follows."""
+    if study.task.name != "statistics":
+        return True
+    try:
+        return protect_result(result, study.task) == result
+    except OperatorError:  # a result that can't be shown must not prevent an audit
+        return False
 
 
 class _VersionKey(NamedTuple):

@@ -395,11 +395,11 @@ class Backend:
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""
-        lineage = self._require_state(study).lineage
+        state = self._require_state(study)
         view = self._study_view(study)
         require_result(view)
 
-        head = lineage.models[-1]
+        head = state.lineage.models[-1]
         models = self._model_store(study)
         error = head.question.error if head.question else ""
 
@@ -413,7 +413,7 @@ class Backend:
 
             transcript = Transcript.decode(content)
             result = transcript.result or b"{}"
-            return build_result(head.study, view.sites, sums=len(transcript.sums), content=result, error=error)
+            return build_result(state.study, view.sites, sums=len(transcript.sums), content=result, error=error)
 
         return await asyncio.to_thread(read)
 

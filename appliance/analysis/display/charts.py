@@ -1,6 +1,7 @@
 """The content of survival curves and forest plots, which matplotlib and the console draw."""
 
 import bisect
+import itertools
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -10,6 +11,7 @@ from msgspec import Struct
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p
 from appliance.analysis.result import Cell
 from appliance.analysis.statistics.survival import tick_steps
+from appliance.common.small_counts import MIN_ROWS
 
 # With more curves or terms, there is no plot.
 MAX_CURVES = 32
@@ -58,9 +60,18 @@ class Curve(Struct, frozen=True):
                 return format_cell(time, digits=6)
         return ""
 
+    def before_median(self, column: int) -> str:
+        """Return the time of the last point before the ``median`` of a column."""
+        earlier = itertools.takewhile(lambda point: point[column] > 0.5, self.points)
+        time = max((point[0] for point in earlier), default=0.0)
+        return format_cell(time, digits=6)
+
 
 class Survival(Struct, frozen=True):
-    """Curves from time 0 to ``end``. ``time`` is the axis's title, and ``test`` the log-rank test as text."""
+    """Curves from time 0 to ``end``. ``time`` is the axis's title, and ``test`` the log-rank test as text.
+
+    With ``is_merged``, a curve is known only at its points. Straight lines join them, because steps would be too high.
+    """
 
     time: str
     end: float
@@ -68,6 +79,7 @@ class Survival(Struct, frozen=True):
     curves: list[Curve]
     note: str
     test: str = ""
+    is_merged: bool = False
 
     @property
     def is_drawable(self) -> bool:
@@ -78,7 +90,7 @@ class Term(Struct, frozen=True):
     """A row of a forest plot: an estimate and its interval, on the scale of the axis and as text.
 
     Attributes:
-        estimate, lower, upper: None for a subgroup or site without an estimate.
+        estimate, lower, upper: None if the estimate is withheld.
         rows: the number of rows behind a subgroup's, a site's or the overall estimate; otherwise "".
         is_overall: whether this is the estimate from all rows, which follows those of the subgroups or sites.
     """
@@ -109,13 +121,16 @@ class Forest(Struct, frozen=True):
     subject: str = ""
 
 
-def build_survival(rows: list[dict[str, Any]], time: str, step: Cell, chosen: Sequence[float] = ()) -> Survival:
+def build_survival(
+    rows: list[dict[str, Any]], time: str, step: Cell, chosen: Sequence[float] = (), *, is_merged: bool = False
+) -> Survival:
     """Return the chart of a survival table. Raises LookupError, TypeError or ValueError for any other table's rows.
 
     Args:
         time: the title of the time axis.
         step: the length of the table's time steps.
         chosen: the times at which the study wants ticks. If empty, the ticks are evenly spaced.
+        is_merged: whether the steps are merged. The ticks are then the times that have a number at risk.
     """
     rows_by_group: dict[str, list[dict[str, Any]]] = {}
     for row in sorted(rows, key=lambda row: _coordinate(row["time"], low=0)):
@@ -128,7 +143,9 @@ def build_survival(rows: list[dict[str, Any]], time: str, step: Cell, chosen: Se
         step_length = step
 
     tick_times = _evenly_spaced_times(end, step_length)
-    if chosen:
+    if is_merged:
+        tick_times = sorted({float(row["time"]) for row in rows if row["at_risk"] is not None})
+    elif chosen:
         chosen_in_range = [tick for tick in chosen if tick <= end]
         tick_times = sorted({0.0, *chosen_in_range})
 
@@ -138,11 +155,13 @@ def build_survival(rows: list[dict[str, Any]], time: str, step: Cell, chosen: Se
     notes = []
     if step_length is not None:
         notes.append(f"Times are rounded up to multiples of {format_cell(step_length, digits=6)}.")
+    if is_merged:
+        notes.append(f"Points are {MIN_ROWS} or more events apart. Later numbers at risk are rounded.")
     if any(text.startswith("≤") for curve in curves for text in curve.at_risk):
         notes.append("≤ marks a hidden number at risk.")
 
     ticks = [(tick, format_cell(tick, digits=6)) for tick in tick_times]
-    return Survival(time=time, end=end, ticks=ticks, curves=curves, note=" ".join(notes))
+    return Survival(time=time, end=end, ticks=ticks, curves=curves, note=" ".join(notes), is_merged=is_merged)
 
 
 def _evenly_spaced_times(end: float, step_length: float | None) -> list[float]:
@@ -190,6 +209,8 @@ def _at_risk(rows: list[dict[str, Any]], time: float) -> str:
         return ""
 
     count = rows[index]["at_risk"]
+    if count is None:
+        return ""
     if count != "hidden":
         return format_cell(count)
 
@@ -252,8 +273,8 @@ def _build_term(row: dict[str, Any], *, is_ratio: bool) -> Term:
 
 
 def lacks_estimate(row: dict[str, Any]) -> bool:
-    """Return whether a row is that of a subgroup or site without an estimate."""
-    return "group" in row and row["estimate"] is None
+    """Return whether a row is that of a term, a subgroup or a site whose estimate is withheld."""
+    return row["estimate"] is None
 
 
 def _ratio_ticks(low: float, high: float) -> list[Tick]:

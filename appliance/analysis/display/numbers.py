@@ -3,6 +3,7 @@
 import math
 
 from appliance.analysis.result import Cell
+from appliance.analysis.statistics.rounding import decimals_for, exponent
 
 ABSENT = "-"
 _MAX_DECIMALS = 7
@@ -24,7 +25,7 @@ def format_cell(cell: Cell, digits: int = 4) -> str:
     return f"{cell:.{digits}g}"
 
 
-def format_percent(ratio: float) -> str:
+def format_percent(ratio: float, decimals: int = 1) -> str:
     """Format a proportion as a percentage without the percent sign. Only 0 and 1 become 0.0 and 100.0."""
     if 0 < ratio < 0.0005:
         return "<0.1"
@@ -32,7 +33,7 @@ def format_percent(ratio: float) -> str:
         return ">99.9"
 
     percent = 100 * ratio
-    return f"{percent:.1f}"
+    return f"{percent:.{decimals}f}"
 
 
 def format_p(p: float | None) -> str:
@@ -49,7 +50,10 @@ def format_p(p: float | None) -> str:
 
 def format_spread(mean: float, sd: float, overall_sd: float) -> list[str]:
     """Format a mean and its standard deviation, with decimals for three digits of ``overall_sd`` and two of ``sd``."""
-    decimals = max(_decimals_for(overall_sd, digits=3), _decimals_for(sd, digits=2))
+    decimals = max(decimals_for(overall_sd, digits=3), decimals_for(sd, digits=2))
+    # Trailing zeros would claim digits that rounded figures lack.
+    while decimals > 0 and all(round(value, decimals - 1) == value for value in (mean, sd)):
+        decimals -= 1
     return _format_alike([mean, sd], decimals)
 
 
@@ -70,7 +74,7 @@ def format_estimate(estimate: float, lower: float, upper: float, *, is_ratio: bo
     magnitude = max(abs(estimate), abs(lower), abs(upper))
     if is_ratio:
         magnitude = max(magnitude, 1)
-    decimals = max(_decimals_for(magnitude, digits=4), _decimals_for(upper - lower, digits=1))
+    decimals = max(decimals_for(magnitude, digits=4), decimals_for(upper - lower, digits=1))
 
     estimate_text, lower_text, upper_text = _format_alike([estimate, lower, upper], decimals)
     return estimate_text, f"{lower_text} to {upper_text}"
@@ -91,20 +95,6 @@ def _format_alike(values: list[float], decimals: int) -> list[str]:
         precision = min(max(decimals, 0), 12)
         return [f"{value:.{precision}f}" for value in values]
 
-    mantissa_decimals = decimals + _exponent(magnitude)
+    mantissa_decimals = decimals + exponent(magnitude)
     precision = min(max(mantissa_decimals, 2), 9)
     return [f"{value:.{precision}e}" for value in values]
-
-
-def _decimals_for(value: float, digits: int) -> int:
-    """Return the number of decimals that show ``digits`` significant digits of a value; negative for a large value."""
-    return digits - 1 - _exponent(value)
-
-
-def _exponent(value: float) -> int:
-    """Return the exponent of a value in scientific notation; 0 for the value 0."""
-    if not value:
-        return 0
-
-    logarithm = math.log10(abs(value))
-    return math.floor(logarithm)

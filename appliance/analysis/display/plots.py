@@ -83,6 +83,9 @@ def _draw_survival(figure: Figure, chart: Survival) -> None:
     line = float(axes.get_xlabel().count("\n"))
     below("Number at risk", time=0, line=line, shift=-24, ha="right", weight="bold")
 
+    step: Any = None if chart.is_merged else "post"
+    style: dict[str, Any] = {"marker": ".", "markersize": 4} if chart.is_merged else {"drawstyle": "steps-post"}
+
     handles = []
     labels = []
     for index, curve in enumerate(chart.curves):
@@ -90,9 +93,9 @@ def _draw_survival(figure: Figure, chart: Survival) -> None:
         label = _label(curve.group)
         if curve.points:
             times, survival, lower, upper = zip(*curve.points, strict=True)
-            axes.fill_between(times, lower, upper, step="post", color=colour, alpha=0.18, linewidth=0)
+            axes.fill_between(times, lower, upper, step=step, color=colour, alpha=0.18, linewidth=0)
             dashes = _DASHES[index % len(_DASHES)]
-            handles += axes.step(times, survival, dashes, where="post", color=colour, lw=1.3)
+            handles += axes.plot(times, survival, linestyle=dashes, color=colour, lw=1.3, **style)
             labels.append(label)
 
         below(label, time=0, line=line + 1, shift=-24, ha="right", color=colour)

@@ -24,11 +24,19 @@ from appliance.analysis.display.charts import (
     build_survival,
     lacks_estimate,
 )
-from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
+from appliance.analysis.display.numbers import (
+    ABSENT,
+    format_cell,
+    format_estimate,
+    format_p,
+    format_percent,
+    format_spread,
+)
 from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
 from appliance.analysis.statistics.inference import CONCORDANCES
 from appliance.analysis.statistics.model_tests import PROPORTIONAL_HAZARDS
+from appliance.analysis.statistics.protected_curves import DECIMALS
 from appliance.analysis.statistics.subgroups import HETEROGENEITY
 
 MAX_ROWS = 200
@@ -100,7 +108,7 @@ def display_table(
     if table.error:
         return shown
 
-    rows = _rows_of(table)
+    rows = table.records()
     columns = set(table.columns)
     if rows:
         with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
@@ -112,11 +120,6 @@ def display_table(
                 return _summary(shown, table, rows)
 
     return _plain(shown, table, rows)
-
-
-def _rows_of(table: ResultTable) -> list[_Row]:
-    cells_by_row = zip(*table.columns.values(), strict=True)
-    return [dict(zip(table.columns, cells, strict=True)) for cells in cells_by_row]
 
 
 def _plain(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
@@ -292,7 +295,7 @@ def _group_rows(rows: list[_Row], terms: list[Cell], overall: ResultTable | None
     overall_rows = []
     if overall is not None and "lower" in overall.columns:
         added = {"group": "overall", "rows": overall.rows, "is_overall": True}
-        overall_rows = [row | added for row in _rows_of(overall)]
+        overall_rows = [row | added for row in overall.records()]
 
     ordered = []
     for term in terms:
@@ -302,8 +305,9 @@ def _group_rows(rows: list[_Row], terms: list[Cell], overall: ResultTable | None
 
 def _regression_cells(row: _Row, *, is_grouped: bool, is_ratio: bool) -> list[str]:
     if lacks_estimate(row):
+        labels = [row["term"], ""] if is_grouped else [row["term"]]
         empty_cells = 2 if is_ratio else 3
-        return [row["term"], "", NO_ESTIMATE] + [""] * empty_cells
+        return [*labels, NO_ESTIMATE] + [""] * empty_cells
 
     estimate, interval = format_estimate(row["estimate"], row["lower"], row["upper"], is_ratio=is_ratio)
     std_error = format_cell(row["std_error"])
@@ -321,17 +325,28 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
     """Return each group's survival at the ticks of the time axis, with the chart of the curves."""
     details = table.details
     time_column = details.get("time") or "time"
-    chart = build_survival(rows, time=_label(table, time_column), step=details.get("step"), chosen=_layout(table).times)
+    is_merged = DECIMALS in details
+    chart = build_survival(
+        rows,
+        time=_label(table, time_column),
+        step=details.get("step"),
+        chosen=_layout(table).times,
+        is_merged=is_merged,
+    )
     labelled_curves = [replace(curve, group=_label(table, curve.group)) for curve in chart.curves]
     chart = replace(chart, curves=labelled_curves)
 
     headings = [chart.time, "at risk", "survival, %", "95 % interval"]
+    percent_decimals = 0 if details.get(DECIMALS) == 2 else 1
     cells = []
     for curve in chart.curves:
-        cells += _curve_cells(chart, curve)
+        cells += _curve_cells(chart, curve, percent_decimals)
 
-    notes = [_describe_median(curve) for curve in chart.curves]
-    omitted = set(_SETTINGS)
+    if is_merged:
+        notes = [_describe_merged_median(curve) for curve in chart.curves if curve.points]
+    else:
+        notes = [_describe_median(curve) for curve in chart.curves]
+    omitted = {*_SETTINGS, DECIMALS}
     p = details.get("log_rank_p")
     if isinstance(p, float):
         p_text = _p_text(p)
@@ -349,7 +364,7 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
     return replace(shown, headings=headings, rows=cells, notes=notes, survival=drawable_chart)
 
 
-def _curve_cells(chart: Survival, curve: Curve) -> list[list[str]]:
+def _curve_cells(chart: Survival, curve: Curve, decimals: int) -> list[list[str]]:
     """Return a row with the curve's group, and then a row for each tick that the curve reaches."""
     cells = [[curve.group, "", "", ""]]
     for (time, label), at_risk in zip(chart.ticks, curve.at_risk, strict=True):
@@ -357,11 +372,15 @@ def _curve_cells(chart: Survival, curve: Curve) -> list[list[str]]:
         if point is None:
             continue
 
-        _, survival, lower, upper = point
+        point_time, survival, lower, upper = point
+        if chart.is_merged and point_time != time:  # the last point's value would be too high
+            cells.append([_INDENT + label, at_risk, ABSENT, ""])
+            continue
+
         interval = ""
         if survival < 1:
-            interval = f"{format_percent(lower)} to {format_percent(upper)}"
-        cells.append([_INDENT + label, at_risk, format_percent(survival), interval])
+            interval = f"{format_percent(lower, decimals)} to {format_percent(upper, decimals)}"
+        cells.append([_INDENT + label, at_risk, format_percent(survival, decimals), interval])
     return cells
 
 
@@ -377,6 +396,20 @@ def _describe_median(curve: Curve) -> str:
     text = f"Median survival, {curve.group}: {median}"
     if lower:
         text += f" (95 % interval {lower} to {upper})"
+    return text
+
+
+def _describe_merged_median(curve: Curve) -> str:
+    """Describe the merged step that has the median. The interval includes the whole steps that have its bounds."""
+    last_time = format_cell(curve.last_time, digits=6)
+    median = f"not reached by {last_time}"
+    if end := curve.median(SURVIVAL):
+        median = f"between {curve.before_median(SURVIVAL)} and {end}"
+
+    text = f"Median survival, {curve.group}: {median}"
+    if curve.median(LOWER_BOUND):
+        upper = curve.median(UPPER_BOUND) or f"over {last_time}"
+        text += f" (95 % interval {curve.before_median(LOWER_BOUND)} to {upper})"
     return text
 
 

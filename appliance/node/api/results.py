@@ -8,8 +8,10 @@ import msgspec
 from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.result_view import ResultView
 from appliance.analysis.statistics.inference import with_inference
+from appliance.analysis.statistics.publication import protect_result
 from appliance.common.errors import OperatorError
-from appliance.common.ids import NodeName, StudyName, compute_digest
+from appliance.common.ids import NodeName, compute_digest
+from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.sdk.views.studies import StudyView
 
@@ -36,12 +38,13 @@ def require_result(study: StudyView) -> None:
     raise OperatorError(f"the analysis {name} has no result yet ({study.phrase})", remedy="run", command=command)
 
 
-def build_result(study: StudyName, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
+def build_result(study: Study, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
     """Return the view of a committed result (``Transcript.result``). Raises OperatorError if it can't be read."""
-    tables = {name: add_inference(table) for name, table in decode_tables(content).items()}
-    return ResultView(
-        study=study, sites=sorted(sites), sums=sums, digest=compute_digest(content), error=error, tables=tables
-    )
+    shown = protect_result(content, study.task)
+    tables = {name: add_inference(table) for name, table in decode_tables(shown).items()}
+    # The digest of the committed result would confirm a guess of a hidden count.
+    digest = compute_digest(shown)
+    return ResultView(study=study.name, sites=sorted(sites), sums=sums, digest=digest, error=error, tables=tables)
 
 
 def encode_result(result: ResultView) -> bytes:

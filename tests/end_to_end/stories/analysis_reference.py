@@ -66,11 +66,11 @@ def _survival_differences(table, analysis, pooled):
     fits = {
         name: lifelines.KaplanMeierFitter().fit(times[groups == name], events[groups == name]) for name in set(groups)
     }
-    names = table.columns["group"]
-    assert set(names) == set(fits)
-    expected = [fits[name].predict(time) for name, time in zip(names, table.columns["time"], strict=True)]
+    points = [row for row in table.records() if row["survival"] is not None]
+    assert {point["group"] for point in points if point["time"]} == set(fits)
+    expected = [round(fits[point["group"]].predict(point["time"]), table.details["decimals"]) for point in points]
     log_rank = lifelines.statistics.multivariate_logrank_test(times, groups, events).test_statistic
     return {
-        "survival": _relative(table.columns["survival"], expected),
-        "log-rank": _relative(table.details["log_rank"], log_rank),
+        "survival": _relative([point["survival"] for point in points], expected),
+        "log-rank": _relative(table.details["log_rank"], float(f"{log_rank:.3g}")),
     }

@@ -4,7 +4,6 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from rich.box import SIMPLE_HEAD
@@ -35,7 +34,15 @@ TASK = TaskSettings(
         "categories": {"stage": list(STAGES), "therapy": list(THERAPIES), "death": [0, 1]},
         "analyses": [
             {"method": "cox", "time": "months", "event": "death", "terms": ["age", "stage", "therapy"]},
-            {"method": "survival", "time": "months", "event": "death", "by": "therapy", "step": 1, "until": 12 * YEARS},
+            {
+                "method": "survival",
+                "time": "months",
+                "event": "death",
+                "by": "therapy",
+                "step": 1,
+                "until": 12 * YEARS,
+                "times": [12 * year for year in range(1, YEARS + 1)],
+            },
         ],
     },
 )
@@ -225,12 +232,11 @@ def _curve_heights(curves: ResultTable, group: str) -> list[int]:
 
 
 def _survival_at(curves: ResultTable, group: str, month: int) -> float:
-    """Return the fraction of a therapy's patients who survive beyond ``month``."""
-    columns: dict[str, list[Any]] = curves.columns
-    rows = zip(columns["group"], columns["time"], columns["survival"], strict=True)
-    group_name = f"therapy={group}"
-    earlier_values = [survival for name, row_month, survival in rows if name == group_name and row_month <= month]
-    return float(min(earlier_values, default=1.0))  # a survival curve never rises
+    """Return the fraction of a therapy's patients who survive beyond ``month``, interpolated between merged steps."""
+    points = [row for row in curves.records() if row["group"] == f"therapy={group}" and row["survival"] is not None]
+    months = [point["time"] for point in points]
+    survival = [point["survival"] for point in points]
+    return float(np.interp(month, months, survival))
 
 
 def _table(title: str, first_heading: str) -> Table:

@@ -38,11 +38,18 @@ function downsample(points) {
   return points.filter((_, index) => index % stride === 0 || index === lastIndex);
 }
 
-function survivalCurve(x, y, curve, kind) {
+/** Return the corners of straight lines between the points. Steps between merged points would be too high. */
+function lineCorners(points, field) {
+  return points.map((point) => [point.time, point[field]]);
+}
+
+function survivalCurve(x, y, curve, kind, corners) {
+  if (curve.points.length === 0) return null;
+
   const points = curve.points.map(([time, survival, lower, upper]) => ({ time, survival, lower, upper }));
   const bandPoints = downsample(points);
-  const interval = band(x, y, stepCorners(bandPoints, "lower"), stepCorners(bandPoints, "upper"));
-  const estimate = shape("polyline", x, y, stepCorners(points, "survival"));
+  const interval = band(x, y, corners(bandPoints, "lower"), corners(bandPoints, "upper"));
+  const estimate = shape("polyline", x, y, corners(points, "survival"));
   return h("g", { class: kind }, interval, estimate);
 }
 
@@ -56,10 +63,11 @@ function atRiskRow(x, curve, kind) {
   return [legend(label), h("svg", { "aria-hidden": "true" }, numbers)];
 }
 
-function survivalChart({ time, end, ticks, curves, test }) {
+function survivalChart({ time, end, ticks, curves, test, is_merged }) {
   const x = axis({ low: 0, high: end, ticks });
   const y = percentScale({ low: 0, high: 1 }, { parts: 5 });
-  const marks = curves.map((curve, index) => survivalCurve(x, y, curve, seriesClass(index)));
+  const corners = is_merged ? lineCorners : stepCorners;
+  const marks = curves.map((curve, index) => survivalCurve(x, y, curve, seriesClass(index), corners));
   const atRiskRows = curves.map((curve, index) => atRiskRow(x, curve, seriesClass(index)));
 
   let yTitle = "Survival with 95 % interval";

@@ -102,7 +102,8 @@ def add_analysis(node: FakeNode, name="breast", tables=None, error="", **changes
         error = error or "; ".join(table.error for table in tables.values() if table.error)
         text = f"finished: it has failed: {error}" if error else "finished: it has its result after 9 sums"
         view = with_state(view, state="finished", text=text, sums=9, has_result=True, has_failed=bool(error))
-        node.results[name] = build_result(name, SITES, 9, encode_tables(tables), error)
+        as_given = replace(study, task=TaskSettings("own:analysis", kind="analysis"))  # no options describe the tables
+        node.results[name] = build_result(as_given, SITES, 9, encode_tables(tables), error)
     else:
         node.results[name] = None
     node.details = [each for each in node.details if each.study.name != name]
