@@ -62,7 +62,7 @@ class CurveCounts:
 
     def survival(self) -> _Floats:
         """Return the Kaplan-Meier estimate after each step."""
-        return np.cumprod(1 - self.events / self.entering)
+        return np.cumprod(1 - self.events / self.entering, dtype=np.float64)
 
     def greenwood(self) -> _Floats:
         """Return Greenwood's sum after each step."""
@@ -75,7 +75,7 @@ def recover_counts(rows: Sequence[dict[str, Any]]) -> CurveCounts:
 
     In a step without events, nothing tells when rows were censored, so they are taken to leave as early as possible.
     """
-    entering = []
+    entering: list[int] = []
     events = []
     at_risk = []
     survival = 1.0

@@ -56,33 +56,42 @@ def protect_tables(tables: Mapping[str, ResultTable], options: Options) -> dict[
     rare_events: list[HiddenCell] = []
     for name, table in valid.items():
         analysis = analyses[name]
-        cells += _hidden_cells(table, analysis)
-        if isinstance(analysis, Survival):
+        if isinstance(analysis, Count | Summary):
+            cells += find_hidden_cells(table, analysis)
+        elif isinstance(analysis, Survival):
             rare_events += find_rare_events(table, analysis, options)
-    hidden = HiddenCounts(options, cells)
-    # A group without a curve says nothing about its events, so only models must protect them.
-    hidden_from_models = HiddenCounts(options, cells + rare_events)
 
     protected = dict(tables)
     for name, table in valid.items():
         analysis = analyses[name]
-        if isinstance(analysis, Regression):
-            protected[name] = protect_model(table, analysis, options, hidden_from_models)
-            if name == analysis.subgroup_table:
-                protected[name] = protect_subgroups(protected[name], analysis, options, hidden_from_models)
-        elif isinstance(analysis, Survival):
-            protected[name] = protect_curves(table, analysis, options, hidden)
-        elif isinstance(analysis, Summary):
-            rounded = protect_summary(table, analysis, options, hidden)
-            protected[name] = without_divided_columns(rounded, analysis, options)
-        elif isinstance(analysis, Count):
-            protected[name] = without_divided_columns(table, analysis, options)
+        own_cells = [*cells, *_hidden_events(valid, analyses, rows=tables[analysis.name].rows)]
+        if isinstance(analysis, Regression):  # a group without a curve already says nothing about its events
+            own_cells += rare_events
+        protected[name] = _protect_table(name, table, analysis, options, hidden=HiddenCounts(options, own_cells))
     return protected
 
 
-def _hidden_cells(table: ResultTable, analysis: Method) -> Iterator[HiddenCell]:
+def _hidden_events(
+    tables: Mapping[str, ResultTable], analyses: Mapping[str, Method], rows: int | str | None
+) -> Iterator[HiddenCell]:
+    """Yield the hidden events of the models with this number of rows. Tables of other rows have other events."""
+    for name, table in tables.items():
+        if table.rows == rows and table.details.get("events") == HIDDEN:
+            outcome = outcome_column(analyses[name])
+            yield HiddenCell(value=Value(outcome, outcome), group=None, is_small=False)
+
+
+def _protect_table(
+    name: str, table: ResultTable, analysis: Method, options: Options, hidden: HiddenCounts
+) -> ResultTable:
+    if isinstance(analysis, Survival):
+        table = protect_curves(table, analysis, options, hidden)
+    if isinstance(analysis, Regression):
+        table = protect_model(table, analysis, options, hidden)
+        if name == analysis.subgroup_table:
+            table = protect_subgroups(table, analysis, options, hidden)
+    if isinstance(analysis, Summary):
+        table = protect_summary(table, analysis, options, hidden)
     if isinstance(analysis, Count | Summary):
-        yield from find_hidden_cells(table, analysis)
-    elif table.details.get("events") == HIDDEN:
-        outcome = outcome_column(analysis)
-        yield HiddenCell(value=Value(outcome, outcome), group=None, is_small=False)
+        table = without_divided_columns(table, analysis, options)
+    return table

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from appliance.common.ids import compute_digest
 from appliance.evidence import check
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
@@ -149,13 +150,14 @@ def test_analyses_equal_pooled_references_survive_kills_and_can_be_recomputed(ma
     export = cli("evidence", "killed", "--config", node.config_path, "--out")
     assert not run(*export, plain).stderr
     assert "counts of 1" in run(*export, full, "--totals").stderr
-    assert "totals" not in json.loads(plain.read_text())
+    assert not {"totals", "result"} & json.loads(plain.read_text()).keys()
+    signed = compute_digest(json.loads(full.read_text())["result"].encode())
     for each in cluster.nodes.values():
         assert "Traceback" not in each.log()
     cluster.close()
 
     ca, founders = cluster.folder / "ca/ca.pem", f"--founders={','.join(cluster.nodes)}"
     report = run(sys.executable, check.__file__, plain, ca, founders).stdout
-    assert f"{', '.join(cluster.nodes)}: {results['breast'].digest}" in report
+    assert f"{', '.join(cluster.nodes)}: {signed}" in report
     assert "recomputed: " in run(*cli("evidence", "--recompute", full, "--trust", ca, founders)).stdout
     assert "--totals" in run(*cli("evidence", "--recompute", plain, "--trust", ca, founders), status=1).stderr

@@ -102,6 +102,13 @@ def test_rejects_missing_or_modified_result(log, result):
         log.add_sum().add_sum().finish().report(result=result)
 
 
+def test_withheld_result_is_reported_by_its_digest_and_excuses_no_other_result(log):
+    report = log.add_sum().add_sum().finish().report(result=None, totals=None, result_withheld=True)
+    assert f"{compute_digest(RESULT)}\nWITHHELD: " in report
+    with pytest.raises(VerificationError, match="the result"):
+        log.report(result="{}", result_withheld=True)
+
+
 def test_rejects_result_of_unfinished_analysis(log):
     with pytest.raises(VerificationError, match="the result"):
         log.add_sum().report(result=RESULT.decode())

@@ -167,6 +167,17 @@ def test_other_groups_curve_does_not_give_its_hidden_events():
     assert shown_events <= frame.dead.sum() - 3 - 10
 
 
+def test_hidden_events_of_a_model_shorten_only_the_curves_of_its_rows():
+    frame = patients()
+    frame.loc[[*frame.index[frame.dead == 1][:3], *frame.index[frame.dead == 0][:30]], "x"] = np.nan
+    curves = CURVES, CURVES | {"name": "complete", "require": ["x"]}
+    study = Published(frame, model("cox"), *curves)
+    assert study.shown["cox"].details["events"] == "hidden"
+    alone = Published(frame, *curves)
+    assert study.shown["survival"] == alone.shown["survival"]
+    assert len(study.shown["complete"].records()) < len(alone.shown["complete"].records())
+
+
 def test_odds_ratio_of_single_category_is_withheld_only_if_its_counts_are_hidden():
     frame = with_few(patients(), "dead", 3, arm=1)
     study = Published(frame, SUMMARY, model("logistic", ["arm"]), model("logistic", ["stage"], name="other"))
@@ -212,11 +223,12 @@ def test_count_table_and_selection_do_not_give_hidden_count():
 
 
 def test_moments_of_small_integers_do_not_give_hidden_size_of_derived_category():
-    frame = pd.DataFrame({"score": [0] * 150 + [1] * 146 + [2] * 4})
-    study = Published(frame, {"method": "summary"}, numbers=["score"], derived={"high": {"of": "score", "cuts": [2]}})
+    frame = pd.DataFrame({"score": [0] * 150 + [1] * 146 + [2] * 4 + [0, 1, 2] * 100, "arm": [0] * 300 + [1] * 300})
+    derived = {"high": {"of": "score", "cuts": [2]}}
+    study = Published(frame, SUMMARY, numbers=["score"], categories={"arm": [0, 1]}, derived=derived)
 
     def twos(tables):
-        row = next(row for row in tables["summary"].records() if row["variable"] == "score")
+        row = next(row for row in tables["summary"].records() if (row["variable"], row["group"]) == ("score", "arm=0"))
         return round((299 * row["sd"] ** 2 + 300 * row["mean"] * (row["mean"] - 1)) / 2)
 
     assert twos(study.committed) == 4
