@@ -67,7 +67,7 @@ def find_exposures(
     A site occurs once for each comparison that exposes it.
     """
     cohort = frozenset(sites)
-    exposures = []
+    exposures: list[Exposure] = []
     for planned, earlier_sums in comparisons:
         repeats = [each for each in earlier_sums if _is_repeat(planned, each, cohort)]
         if any(not each.columns for each in repeats):
