@@ -36,6 +36,8 @@ def with_exposures(view: StudyView, state: StudyState, core: NodeCore) -> StudyV
     sites = [each.site for each in deciding]
     can_agree = members.issuperset(sites)
     phrase = f"waiting for {format_names(sites)} to agree, because {deciding[0].reason}"
+    if refusing := [site for site in sites if state.approvals.get(site) is False]:
+        phrase += f"; refused by {format_names(refusing)}"
     return replace(
         view,
         exposures=exposures,

@@ -51,7 +51,7 @@ def summarize(details: StudyDetails, site: NodeName, local: LocalFindings) -> li
         Topic("sites", [_describe_roles(details)]),
         Topic("you send", [_describe_sent(details, site)]),
         Topic("seen by", [_describe_audience(study)]),
-        Topic("main risk", [_describe_main_risk(details, site)]),
+        Topic("main risk", [_describe_exposure(details), _describe_main_risk(details, site)]),
         Topic("your data", [local.fit]),
     ]
 
@@ -183,13 +183,17 @@ def _describe_audience(study: Study) -> str:
     return f"All members, including those that take no part or join later, get {kept}."
 
 
+def _describe_exposure(details: StudyDetails) -> str:
+    if details.exposure is None:
+        return ""
+    return f"If this site approves, {describe_revealed(details.exposure)}."
+
+
 def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
     study = details.study
     epsilon = study.privacy.epsilon
-    if details.exposure is not None and not _takes_part(details, site):
-        return f"If this site approves, {describe_revealed(details.exposure)}."
     if not _takes_part(details, site):
-        return "None to this site's data. The rest applies to the study's sites."
+        return "" if details.exposure else "None to this site's data. The rest applies to the study's sites."
     if not study.task.is_built_in:
         return _describe_code_risk(details)
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from appliance.common.invisible_characters import is_visible
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.sdk.review.builder import build_review
-from appliance.sdk.views.studies import ParticipationView, SiteView
+from appliance.sdk.views.studies import ExposureView, SiteView
 from tests.unit.node.api.entries import LOANS, details
 
 SUMMED = replace(LOANS, privacy=Privacy("sum", sites=("node0", "node1", "node2")))
@@ -54,12 +54,14 @@ def test_only_a_built_in_task_is_said_to_send_no_rows(name):
     assert ("No rows" in str(review.summary)) is (name == "ann")
 
 
-@pytest.mark.parametrize(("present", "warns"), [(3, False), (2, True)])
-def test_variant_warns_of_its_original_only_if_a_site_missed_a_round(present, warns):
-    original = with_view(SUMMED, participation={"node1": ParticipationView(rounds=3, present=present)})
-    variant = with_view(replace(SUMMED, name="again"), variant_sites=["node0"])
-    risks = text_of(build_review(variant, [original, variant], "node0"), "risks")
-    assert (risks.count("loans") > 1) is warns  # it is always among the dataset's studies
+@pytest.mark.parametrize("site", ["node0", "node3"], ids=["added", "left out"])
+def test_exposed_site_reads_why_it_is_asked_and_can_approve(site):
+    exposure = ExposureView(site=site, study="earlier", is_left_out=site == "node3", contents=["column sums"])
+    review = build_review(replace(with_view(SUMMED, sites={"node0": SiteView("waiting")}), exposure=exposure), [], site)
+    summary = {topic.heading: " ".join(topic.texts) for topic in review.summary}
+    assert "earlier" in summary["unusual"]
+    assert "each column" in summary["main risk"]
+    assert [each.command.split()[2] for each in review.commands] == ["approve", "refuse"]
 
 
 @pytest.mark.parametrize("task", [LOANS.task, TaskSettings("statistics", kind="analysis")], ids=lambda task: task.name)

@@ -171,22 +171,6 @@ def test_problem_with_the_data_is_not_shortened():
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "warns"), [("abc", "abc", False), ("abc", "abd", True), ("abcd", "abcd", True)]
-)
-def test_repeated_training_is_unusual_only_if_the_sums_can_have_other_sites(ours, theirs, warns):
-    study = changed(NETWORK, "privacy.sites", tuple(ours))
-    earlier = changed(replace(NETWORK, name="earlier"), "privacy.sites", tuple(theirs))
-    assert ("unusual" in summary(study, earlier)) is warns
-
-
-def test_repeated_training_without_named_sites_is_unusual_even_as_a_variant():
-    variant = changed(details(NETWORK), "view.variant_sites", ["node1"])
-    earlier = details(replace(NETWORK, name="earlier"))
-    review = build_review(variant, [earlier], "node0")
-    assert "unusual" in [topic.heading for topic in review.summary]
-
-
-@pytest.mark.parametrize(
     ("guarantee", "fact"),
     [(None, "unknown"), (Guarantee("none"), "no guarantee"), (Guarantee("private", 7.5, 1e-5), "7.5")],
 )
