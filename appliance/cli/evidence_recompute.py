@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from appliance.analysis.result import decode_tables
+from appliance.analysis.statistics.publication import without_salt
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError
@@ -62,7 +63,7 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
         )
     click.echo("recomputed: the totals give exactly the signed result")
     click.echo("Not for publication: small counts follow from its exact figures.\n")
-    print_tables(decode_tables(result), sites=())
+    print_tables(without_salt(decode_tables(result)), sites=())
 
 
 def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:

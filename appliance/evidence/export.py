@@ -151,7 +151,7 @@ def _is_shown_as_signed(result: bytes, study: Study) -> bool:
     if study.task.name != "statistics":
         return True
     try:
-        return protect_result(result, study.task) == result
+        return protect_result(result, study.task).is_exact
     except OperatorError:  # a result that can't be shown must not prevent an audit
         return False
 

@@ -5,8 +5,11 @@ reads nothing but the result and the study, so it applies to the stored results 
 """
 
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
-from appliance.analysis.result import ResultTable, decode_tables, encode_tables
+from msgspec.structs import replace
+
+from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.statistics.hidden_counts import HiddenCell, HiddenCounts, Value, find_hidden_cells
 from appliance.analysis.statistics.methods import (
     Count,
@@ -27,15 +30,20 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.settings import TaskSettings
 
 
-def protect_result(content: bytes, task: TaskSettings) -> bytes:
-    """Return a committed result as it may be shown; ``content`` itself if nothing changes. Raises OperatorError.
+class ShownResult(NamedTuple):
+    """A result's tables as they may be shown. ``is_exact`` says that no figure is rounded or withheld."""
 
-    A plug-in protects its own tables.
-    """
+    tables: dict[str, ResultTable]
+    is_exact: bool
+
+
+def protect_result(content: bytes, task: TaskSettings) -> ShownResult:
+    """Return a committed result as it may be shown. A plug-in protects its own tables. Raises OperatorError."""
     tables = decode_tables(content)
     if task.name != "statistics" or not tables:
-        return content
+        return ShownResult(tables, is_exact=True)
 
+    tables = without_salt(tables)
     options = parse_options(task.options)
     try:
         protected = protect_tables(tables, options)
@@ -44,7 +52,16 @@ def protect_result(content: bytes, task: TaskSettings) -> bytes:
             f"the result can't be shown, because its tables are not those of its study ({type(error).__name__})",
             remedy="verify it with evidence --totals and evidence --recompute",
         ) from error
-    return content if protected == tables else encode_tables(protected)
+    return ShownResult(protected, is_exact=protected == tables)
+
+
+def without_salt(tables: Mapping[str, ResultTable]) -> dict[str, ResultTable]:
+    """Remove the detail that keeps the signed digest of a result from confirming a guess of its figures."""
+    unsalted = {}
+    for name, table in tables.items():
+        details = {key: value for key, value in table.details.items() if key != "salt"}
+        unsalted[name] = replace(table, details=details)
+    return unsalted
 
 
 def protect_tables(tables: Mapping[str, ResultTable], options: Options) -> dict[str, ResultTable]:

@@ -44,7 +44,7 @@ from appliance.sdk.views.studies import StudyDetails
 def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None:
     """Print the performance of a study's best model, or the tables of a finished analysis.
 
-    --out writes each table as CSV with all digits, result.json, and report.html: the study's page as one file, which
+    --out writes each table as CSV, result.json, and report.html: the study's page as one file, which
     opens and prints without a node. An analysis also gets its tables as printed, and with matplotlib its survival
     curves and forest plots as PDF, SVG and PNG. With --out, a model's figures are not printed.
 

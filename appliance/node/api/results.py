@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from appliance.analysis.result import ResultTable, decode_tables
+from appliance.analysis.result import ResultTable, encode_tables
 from appliance.analysis.result_view import ResultView
 from appliance.analysis.statistics.inference import with_inference
 from appliance.analysis.statistics.publication import protect_result
@@ -41,9 +41,9 @@ def require_result(study: StudyView) -> None:
 def build_result(study: Study, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
     """Return the view of a committed result (``Transcript.result``). Raises OperatorError if it can't be read."""
     shown = protect_result(content, study.task)
-    tables = {name: add_inference(table) for name, table in decode_tables(shown).items()}
-    # The digest of the committed result would confirm a guess of a hidden count.
-    digest = compute_digest(shown)
+    tables = {name: add_inference(table) for name, table in shown.tables.items()}
+    # The digest of a result from before version 5 has no salt, so it would confirm a guess of a hidden count.
+    digest = compute_digest(content if shown.is_exact else encode_tables(shown.tables))
     return ResultView(study=study.name, sites=sorted(sites), sums=sums, digest=digest, error=error, tables=tables)
 
 

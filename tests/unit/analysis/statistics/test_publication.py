@@ -8,9 +8,8 @@ import pandas as pd
 import pytest
 
 from appliance.analysis.display.tables import display_tables
-from appliance.analysis.result import decode_tables
 from appliance.analysis.statistics.inference import with_inference
-from appliance.analysis.statistics.publication import protect_result
+from appliance.analysis.statistics.publication import protect_result, without_salt
 from appliance.analysis.versions import VERSIONS
 from appliance.common.errors import OperatorError
 from appliance.evidence.export import _analysis_fields
@@ -33,9 +32,8 @@ class Published:
         self.study = Study("study", task=task, privacy=Privacy("sum"))
         outcome = analyze(frame.assign(site=0), *analyses, version=version, **declared)
         assert not [table.error for table in outcome.tables.values() if table.error]
-        self.transcript, self.committed = outcome.transcript, outcome.tables
-        self.content = protect_result(self.transcript.result, task)
-        self.shown = decode_tables(self.content)
+        self.transcript, self.committed = outcome.transcript, without_salt(outcome.tables)
+        self.shown, self.is_exact = protect_result(self.transcript.result, task)
 
     def estimates(self, name):
         return {row["term"]: row["estimate"] for row in self.shown[name].records()}
@@ -102,9 +100,10 @@ def with_few(frame, column, count, **group):
     return frame
 
 
-def test_result_without_hidden_count_keeps_its_bytes():
+def test_result_without_hidden_count_is_shown_as_it_is():
     study = Published(patients(), SUMMARY, *(model(name) for name in ("linear", "logistic", "poisson", "cox")))
-    assert study.content is study.transcript.result
+    assert study.is_exact
+    assert study.shown == study.committed
 
 
 def test_curve_without_small_count_keeps_its_steps_and_digits():
@@ -251,6 +250,7 @@ def test_view_and_default_evidence_have_no_committed_figure():
     result = study.transcript.result
     view = build_result(study.study, ["a"], 1, result, "")
     assert view.tables["survival"] == with_inference(study.shown["survival"])
+    assert "salt" not in view.tables["survival"].details
 
     head = SimpleNamespace(version=1, digest="", question=Question(study.transcript.digest, is_final=True))
     request = SimpleNamespace(study=study.study, lineage=[head], read_version=lambda _: study.transcript.encode())
