@@ -218,8 +218,7 @@ async def test_restored_member_votes_again_before_the_upgrade(tmp_path, protocol
 
 
 @on_virtual_time
-async def test_upgrade_that_would_end_a_study_waits_for_an_operator(tmp_path, monkeypatch):
-    monkeypatch.setattr(upgrade, "_ANALYSIS_VERSION", 5)  # the analysis below then has an earlier version
+async def test_upgrade_that_would_end_a_study_waits_for_an_operator(tmp_path):
     async with running_earlier(tmp_path, nodes=4, start=False) as (cluster, release):
         add_tables(cluster)
         require_approval(cluster, "node3")
