@@ -11,7 +11,8 @@ from msgspec import Meta, Struct
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.base import decode_with
 
-MAX_SUMS = 200
+MAX_SUMS = 220
+"""A plug-in may yield 200 times. The other sums compare its rows with those of earlier studies."""
 MAX_QUESTION_BYTES = 8 * 2**20
 MAX_TRANSCRIPT_BYTES = 32 * 2**20
 MAX_ERROR_LENGTH = 600
