@@ -201,7 +201,10 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
     for before, after in zip(expected["risk"]["lineage"], contents["risk"]["lineage"], strict=True):
         assert all(result.items() <= after["sites"][site].items() for site, result in before["sites"].items())
     for file in (*exported.glob("*.safetensors"), *exported.glob("*/*.csv"), *exported.glob("code/*")):
-        assert (again / file.relative_to(exported)).read_bytes() == file.read_bytes(), file.name
+        stored = file.read_bytes()
+        if file.name == "survival.csv":  # a survival of 1 at time 0 gives these counts, so they are no longer hidden
+            stored = stored.replace(b'"<10","<10",1.0,', b"0,0,1.0,")
+        assert (again / file.relative_to(exported)).read_bytes() == stored, file.name
     for file in exported.glob("*.csv"):
         check_predictions(file, again / file.name)
     for file in exported.glob("*-evidence.json"):
