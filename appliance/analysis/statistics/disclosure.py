@@ -240,13 +240,11 @@ def _describe_table_risks(options: Options) -> list[str]:
             "the histogram is so detailed that members see single rows' values next to each quartile, to ten digits. "
             "It can also show roughly where the smallest and the largest value lie.",
         ),
-        (summaries, "a published mean has ten digits, from which a reader may work out a hidden number of rows."),
         (
             comparable_with_counts,
-            "a reader may work out a hidden count by comparing estimates, or the numbers of patients still observed "
+            "a reader may narrow down a hidden count by comparing estimates, or the numbers of patients still observed "
             "(at risk), with other tables.",
         ),
-        (names(Survival), "the published curve has a step for each event, so a reader can work out its small counts."),
         (
             names(Glm, Cox),
             "if only a few rows have a certain combination, one of the sums covers only these rows, and can show the "
