@@ -47,6 +47,9 @@ def protect_curves(table: ResultTable, analysis: Survival, options: Options, hid
     """Merge the steps of a table's curves, and round their figures, unless none of their counts is hidden."""
     by = analysis.by
     curves = _rows_by_group(table)
+    if not curves:  # all groups are withheld
+        return table
+
     hides_events = hidden.has_values(analysis.event)
     hides_sizes = False
     if by is not None:

@@ -158,6 +158,12 @@ def test_few_events_of_a_group_follow_from_no_curve_test_or_hazard_ratio(others)
     assert study.display("cox").forest
 
 
+def test_table_whose_curves_are_all_withheld_is_shown():
+    frame = patients()
+    frame["arm"] = (frame.index < 4).astype(int)
+    assert Published(frame, SUMMARY, CURVES).shown["survival"].records() == []
+
+
 def test_other_groups_curve_does_not_give_its_hidden_events():
     frame = with_few(patients(), "dead", 3, arm=1)
     frame["time"] = np.where(frame.dead == 1, frame.time.clip(upper=250), 400)
