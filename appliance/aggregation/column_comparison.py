@@ -55,7 +55,7 @@ class ColumnComparison:
         The larger of the two deviations counts, unless this site's is over ten times wider, which suggests an error.
         A wide deviation is normal for an indicator, and for an event that occurs only at this site.
         """
-        is_wide = self.std > _WIDE_SPREAD_RATIO * self.other_std
+        is_wide = self.std > _WIDE_SPREAD_RATIO * self.min_other_std  # rounding must not hide a factor of ten
         is_zero_elsewhere = self.other_mean == 0 and self.step == 0
         may_be_wide = self.is_binary or is_zero_elsewhere
         if is_wide and not may_be_wide:

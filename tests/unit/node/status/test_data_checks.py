@@ -98,6 +98,11 @@ def test_rounded_statistics_find_the_wrong_unit_of_new_rows(name: str, factor: f
         assert is_warned_by_model(factor * DISTRIBUTIONS[name](rng, site), training) == (factor != 1)
 
 
+def test_deviation_that_is_rounded_up_does_not_hide_a_factor_of_ten() -> None:
+    values = np.random.default_rng(0).exponential(0.0165, 5000)
+    assert is_warned_by_model(10.1 * values, values)
+
+
 def test_mean_that_is_rounded_to_zero_does_not_excuse_a_wide_column() -> None:
     values = np.random.default_rng(0).normal(0.02, 1, 100_000)
     assert is_warned_by_model(1000 * values, values)
