@@ -1400,6 +1400,8 @@ class Audit:
                 terms += f", which may differ by the arguments {json.dumps(change['allowed_arguments'])}"
         elif "variants" in change:
             terms += ", but withdraws its approval of variants"
+        if "allows_repeat" in change:
+            terms += ", and allows a sum that differs from an earlier one by only this site"
         if "note" in change:
             terms += f", with the note {json.dumps(change['note'], ensure_ascii=False)}"
 

@@ -55,5 +55,5 @@ def test_study_without_one_site_runs_only_after_that_sites_operator_has_approved
     assert "study approve three" in review
     assert "model update" in cluster.run("study", "approve", "three", node="node3")
     cluster.wait_state("three", "finished")
-    assert '"allows_repeat": true' in cluster.run("evidence", "three")
+    assert "by only this site" in cluster.run("evidence", "three")
     assert Node(cluster["node0"].config_path).models("three")[-1]["updates"] == 3
