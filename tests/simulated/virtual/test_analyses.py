@@ -36,6 +36,10 @@ async def with_tables(folder, *, asks=(), rows=ROWS, rounds=SHORT, **settings):
         yield cluster
 
 
+SUMS = 4
+"""The comparison with earlier studies, and the plug-in's three sums."""
+
+
 def state(cluster):
     return max(
         (node._core.studies for node in cluster.up.values()), key=lambda studies: studies.next_round
@@ -59,7 +63,12 @@ async def assert_exact(cluster, sites=SITES):
         transcript = Transcript.decode(node._services.models.require(head.digest, "the transcript"))
         assert decode_tables(transcript.result)["x"].columns == expected
     progress = state(cluster).progress.analysis
-    assert (progress.sites, progress.sums, progress.has_result, progress.has_failed) == (tuple(sites), 3, True, False)
+    assert (progress.sites, progress.sums, progress.has_result, progress.has_failed) == (
+        tuple(sites),
+        SUMS,
+        True,
+        False,
+    )
 
 
 async def assert_fails(cluster, *words):

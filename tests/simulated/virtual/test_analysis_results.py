@@ -21,7 +21,7 @@ async def test_node_serves_the_result_but_no_transcript_and_keeps_its_default_mo
         await assert_exact(cluster, SITES[1:])
 
         head, result = lineage(cluster, "stats")[-1], await node.result("stats")
-        assert (result.sites, result.sums, result.digest, result.error) == (SITES[1:], 3, head.question.digest, "")
+        assert (result.sites, result.sums, result.digest, result.error) == (SITES[1:], 4, head.question.digest, "")
         with pytest.raises(OperatorError, match="not an analysis"):
             await node.result("toy")
 
