@@ -171,12 +171,11 @@ def _of_values(cells: Iterable[HiddenCell]) -> list[HiddenCell]:
 
 
 def _labels(cells: list[HiddenCell], column: str, options: Options) -> list[str]:
-    """Return the values of a category that cells count; all values if a cell is of another grouping of its source."""
+    """Return the values of a category that cells count; all values if a cell groups the rows in another way."""
     labels = options.labels(column)
-    if any(cell.value.column != column for cell in cells):
-        return labels
-
     counted = {cell.value.label for cell in cells}
+    if not counted.issubset(labels):
+        return labels
     return [label for label in labels if label in counted]
 
 
