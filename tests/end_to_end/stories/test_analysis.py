@@ -66,7 +66,7 @@ def wait_result(cluster, name):
     first, *others = (node.api.result(name) for node in cluster.nodes.values())
     assert all(other == first for other in others)
     assert first.sites == sorted(cluster.nodes)
-    assert first.sums <= 12
+    assert first.sums <= 12 + 6  # each of three comparisons with earlier studies takes two sums
     return first
 
 
