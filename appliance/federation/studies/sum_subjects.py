@@ -31,7 +31,7 @@ def find_comparisons(
     Args:
         first_cohort: see ``RoundPlan.first_cohort``.
     """
-    if not _has_subjects(state):
+    if is_ordinary_round(history, state) or not _has_subjects(state):
         return ()
 
     subjects = dict(_base_subject(state))
@@ -49,6 +49,16 @@ def find_comparisons(
         own_sites = state.study.training_sites(first_cohort)
         comparisons.append(Comparison(planned=own, earlier=(_over(own, own_sites),)))
     return tuple(comparisons)
+
+
+def is_ordinary_round(history: SumHistory, state: StudyState) -> bool:
+    """Return whether a study is past its first steps, and nobody has summed its latest model. This test is cheap."""
+    head = state.lineage.head
+    if head is None or head.digest in state.cohorts or head.digest == state.initial.digest:
+        return False
+    if not state.study.kind.has_model or state.trained_rounds < _last_start_step(state):
+        return False
+    return not history.find(_key(state, "update", _digits(head.digest)))
 
 
 def record_round(history: SumHistory, state: StudyState, members: Iterable[NodeName]) -> SumHistory:
@@ -161,8 +171,15 @@ def _base_subject(state: StudyState) -> Subjects:
 
 
 def _model_subject(state: StudyState, model: Digest) -> Subjects:
-    digits = model.removeprefix("sha256:")[:_DIGEST_DIGITS]
-    return _subject(state, "update", digits)
+    return _subject(state, "update", _digits(model))
+
+
+def _digits(model: Digest) -> str:
+    return model.removeprefix("sha256:")[:_DIGEST_DIGITS]
+
+
+def _key(state: StudyState, content: Content, detail: str) -> str:
+    return f"{state.study.task.data} {content} {detail}"
 
 
 def _subject(
@@ -172,7 +189,7 @@ def _subject(
     trusts_sites = study.privacy.trusted_sites and content != "feature sums"
     is_secret = study.privacy.exchange == "sum" and not trusts_sites
     planned = Sum(study=study.name, content=content, is_secret=is_secret, columns=columns, definition=definition)
-    return {f"{study.task.data} {content} {detail}": planned}
+    return {_key(state, content, detail): planned}
 
 
 def _columns(state: StudyState, *keys: str) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from appliance.sdk.views.studies import ExposureView, StudyView
 
 def with_exposures(view: StudyView, state: StudyState, core: NodeCore) -> StudyView:
     """Add the sites that an approved study waits for, and show it as waiting if only their decision is missing."""
-    if state.state != "open" or view.lacks:
+    if state.state != "open" or view.lacks or not core.studies.may_repeat_sum(state):
         return view
     plan = core.studies.build_plan(state)
     if not plan.comparisons:
