@@ -101,7 +101,7 @@ async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(
         rollback = cluster.lineage[-1]
         await cluster.run(10)
         assert cluster.lineage[-1] == rollback, "a site's silence must not release it"
-        await set_approval(cluster, site, "toy", approves=False)
+        await set_approval(cluster, site, "toy", approves=False, allows_repeat=True)
         await cluster.until(lambda: cluster.lineage[-1] != rollback, within_s=30)
         model = cluster.lineage[rollback.round + 1]
         assert (model.base, model.updates, model.judged) == (cluster.lineage[2].digest, 3, None)
