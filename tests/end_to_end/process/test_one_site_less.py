@@ -57,3 +57,8 @@ def test_study_without_one_site_runs_only_after_that_sites_operator_has_approved
     cluster.wait_state("three", "finished")
     assert "by only this site" in cluster.run("evidence", "three")
     assert Node(cluster["node0"].config_path).models("three")[-1]["updates"] == 3
+
+    for options in ([], ["--allow-repeat"]):
+        cluster.run("study", "refuse", "three", *options, node="node3")
+        terms = cluster["node3"].api.study("three").terms
+        assert ("node3" in terms) == bool(options)
