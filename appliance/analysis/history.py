@@ -21,6 +21,8 @@ class SummedRows:
         columns: the columns in which a changed value makes a person differ.
         definition: the conditions that select the rows. It is equal in two studies of the same population.
         is_dispensable: whether the rows are those of a single mean, which a table can do without.
+        own_hidden_persons: for a group that is withheld only to protect others, the few persons of this site that its
+            sums would reveal. They add to its difference from any later set.
     """
 
     bits: NDArray[np.uint8]
@@ -28,6 +30,7 @@ class SummedRows:
     columns: tuple[str, ...]
     definition: str
     is_dispensable: bool = False
+    own_hidden_persons: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,8 +80,8 @@ class History(Protocol):
         ``cohort`` has all rows of the analysis.
         """
 
-    def report(self, earlier_study: str) -> None:
-        """Tell this site's operator that its persons are among the few for which the analysis fails."""
+    def report(self) -> None:
+        """Tell this site's operator that its persons are among the few for which a figure is refused."""
 
     def record(self, cohort: SummedRows, sets: Mapping[SummedRows, int]) -> None:
         """Durably record the sets that this analysis sums, each with its size at all sites."""
@@ -100,7 +103,7 @@ class NoHistory:
     def compare(self, rows: SummedRows, persons: int, cohort: SummedRows) -> Iterable[EarlierRows]:  # noqa: ARG002 - as above
         return ()
 
-    def report(self, earlier_study: str) -> None:
+    def report(self) -> None:
         pass
 
     def record(self, cohort: SummedRows, sets: Mapping[SummedRows, int]) -> None:

@@ -1,5 +1,6 @@
 """The generator of the built-in analysis."""
 
+import dataclasses
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
@@ -22,6 +23,7 @@ from appliance.analysis.statistics.methods import (
     Logistic,
     Method,
     Poisson,
+    Summary,
     Survival,
     outcome_column,
     table_names,
@@ -29,7 +31,7 @@ from appliance.analysis.statistics.methods import (
 from appliance.analysis.statistics.model_tests import overdispersion_warnings
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.statistics.plans import finish_table
+from appliance.analysis.statistics.plans import finish_table, title_of
 from appliance.analysis.statistics.shares import missing_findings
 from appliance.analysis.statistics.site_differences import CAUTION, Coverage, compare_sites, count_sites
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
@@ -72,7 +74,10 @@ def statistics(rows: Rows, options: dict[str, Any], version: int = VERSION) -> S
             analyses_by_table[name] = analysis
 
     try:
-        tables = yield from _compute_tables(cast(SiteRows, rows), columns, parsed)
+        if version >= EARLIER_STUDIES_VERSION:
+            tables = yield from _compare_and_compute(cast(SiteRows, rows), columns, parsed)
+        else:
+            tables = yield from _compute_tables(cast(SiteRows, rows), columns, parsed, earlier=None)
     except AnalysisError as error:
         first_table = next(iter(analyses_by_table))
         tables = dict.fromkeys(analyses_by_table, _not_computed(first_table))
@@ -85,19 +90,49 @@ def _not_computed(failed: str) -> ResultTable:
     return ResultTable(error=f"not computed; see {failed}")
 
 
-def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[dict[str, ResultTable]]:
-    earlier = None
-    salt = ""
-    if options.version >= EARLIER_STUDIES_VERSION:
-        earlier = EarlierStudies(rows.history, columns, options)
-        opening: dict[str, Sums[Any]] = {
-            "version": _mark_version(options.version),
-            "salt": _agree_on_salt(rows),
-            "cohort": earlier.check_cohort(),
-        }
-        opened = yield from together(opening)
-        salt = opened["salt"]
+def _compare_and_compute(rows: SiteRows, columns: Columns, options: Options) -> Sums[dict[str, ResultTable]]:
+    """Compute the tables that are not too near those of earlier studies."""
+    earlier = EarlierStudies(rows.history, columns, options)
+    opening: dict[str, Sums[Any]] = {
+        "version": _mark_version(options.version),
+        "salt": _agree_on_salt(rows),
+        "cohort": earlier.check_cohort(),
+    }
+    opened = yield from together(opening)
 
+    entries = yield from earlier.check_selections(rows.site)
+    tables: dict[str, ResultTable] = {}
+    if entries:
+        columns = dataclasses.replace(columns, options=replace(columns.options, analyses=entries))
+        tables = yield from _compute_tables(rows, columns, replace(options, analyses=entries), earlier)
+
+    for analysis in entries:
+        for name in tables.keys() & table_names(analysis):
+            if not tables[name].error:
+                table = _with_withheld_groups(tables[name], analysis, earlier.withheld.get(name, {}))
+                tables[name] = _with_salt(table, analysis, opened["salt"])
+    return tables | {name: ResultTable(error=error) for name, error in earlier.errors.items()}
+
+
+def _with_withheld_groups(table: ResultTable, analysis: Method, reasons: Mapping[str, str]) -> ResultTable:
+    """Name the withheld groups of a summary, or of curves that have lost their ``by``. Other tables name their own."""
+    is_ungrouped = isinstance(analysis, Survival) and analysis.by is None
+    if not isinstance(analysis, Summary) and not is_ungrouped:
+        return table
+
+    warnings = [f"No figures for {label}: {reason}." for label, reason in reasons.items()]
+    return replace(table, title=title_of(analysis), warnings=table.warnings + warnings)
+
+
+def _with_salt(table: ResultTable, analysis: Method, salt: str) -> ResultTable:
+    if not salt or isinstance(analysis, Count):  # a count's table is committed as it is shown
+        return table
+    return replace(table, details=table.details | {"salt": salt})
+
+
+def _compute_tables(
+    rows: SiteRows, columns: Columns, options: Options, earlier: EarlierStudies | None
+) -> Sums[dict[str, ResultTable]]:
     planning: dict[str, Sums[Any]] = {
         "coverage": count_sites(rows, columns, options),
         "cohorts": choose_cohorts(columns, rows.site, earlier),
@@ -124,16 +159,16 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
             if row_set.is_withheld and row_set.scope == analysis.name:
                 warnings.append(f"{column} was not compared between the sites, to protect a few rows.")
 
-        if isinstance(analysis, Poisson):  # overdispersion affects the fits of subgroups and sites too
+        if (
+            isinstance(analysis, Poisson) and analysis.name in tables
+        ):  # overdispersion affects the fits of subgroups and sites too
             warnings += overdispersion_warnings(analysis, tables[analysis.name])
 
         for name in table_names(analysis):
-            if tables[name].error:
+            if name not in tables or tables[name].error:
                 continue
             table = _annotate(tables[name], analysis, options, cohorts, coverage)
             table = replace(table, warnings=warnings + table.warnings)
-            if salt and not isinstance(analysis, Count):  # a count's table is committed as it is shown
-                table = replace(table, details=table.details | {"salt": salt})
             tables[name] = _with_sizes(table, analysis, computed["sizes"])
     return tables
 
@@ -157,7 +192,7 @@ def _share_findings(columns: Columns, cohorts: Cohorts, sizes: Mapping[str, _Siz
     """Return how this site differs in its shares of values, and of the incomplete rows that each table leaves out."""
     findings: list[str] = []
     for analysis in columns.options.analyses:
-        plan = cohorts.plans[analysis.name]
+        plan = cohorts.plans.get(analysis.name)
         if isinstance(plan, Plan):
             findings += plan.findings
 

@@ -19,7 +19,7 @@ from appliance.analysis.statistics.methods import Cox, Glm, Method, Regression, 
 from appliance.analysis.statistics.plans import plan_table
 from appliance.analysis.statistics.remainders import PlannedTable, protect_remainders
 from appliance.analysis.statistics.site_differences import comparison_sets
-from appliance.analysis.statistics.subgroups import list_sites, plan_sites, plan_subgroups
+from appliance.analysis.statistics.subgroups import list_sites, needs_site_names, plan_sites, plan_subgroups
 from appliance.analysis.statistics.summary_groups import plan_shown_groups
 from appliance.analysis.statistics.withholding import GroupedPlan, Groups
 from appliance.common.small_counts import MIN_ROWS
@@ -34,7 +34,8 @@ class Cohorts:
     Attributes:
         rows: this site's rows of each analysis.
         required: for each analysis, the columns in which all of its rows have a value.
-        plans: the plan of each table, or the error for which its counts reject the table.
+        plans: the plan of each table, or the error for which its counts reject the table. A table that is too near an
+            earlier study's has neither.
         compared: for each column, the rows in which the sites compare the column.
     """
 
@@ -51,12 +52,11 @@ def choose_cohorts(columns: Columns, own_site: str, earlier: EarlierStudies | No
     """
     options = columns.options
     sites: list[str] = []
-    if any(isinstance(analysis, Regression) and analysis.site_estimates for analysis in options.analyses):
-        sites = yield from list_sites(own_site)
-
     withheld: Withheld = {}
     if earlier:
-        withheld = yield from earlier.check_selections(sites, own_site)
+        sites, withheld = earlier.sites, earlier.withheld
+    elif needs_site_names(options):
+        sites = yield from list_sites(own_site)
 
     required = {analysis.name: options.required_columns(analysis) for analysis in options.analyses}
     while True:  # each repetition adds a required column
@@ -102,6 +102,7 @@ def choose_cohorts(columns: Columns, own_site: str, earlier: EarlierStudies | No
             yield from protect_remainders(tables)
         if earlier:
             earlier.record()
+            plans = {name: plan for name, plan in plans.items() if name not in earlier.errors}
         return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
 
 
@@ -123,7 +124,7 @@ def _plan_tables(
 ) -> Sums[dict[str, Plan | str]]:
     """Return the plan or the error of each of an analysis's tables."""
     parts = {}
-    if isinstance(analysis, Summary) and withheld.get(analysis.name):
+    if isinstance(analysis, Summary) and analysis.by and analysis.name in withheld:
         parts[analysis.name] = plan_shown_groups(analysis, rows, withheld[analysis.name])
     else:
         parts[analysis.name] = plan_table(analysis, rows)

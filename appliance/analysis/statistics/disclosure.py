@@ -18,7 +18,7 @@ from appliance.analysis.statistics.methods import (
 )
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.version_1 import describe_cohort
-from appliance.analysis.versions import DIAGNOSTICS_VERSION, WITHHOLDING_VERSION
+from appliance.analysis.versions import DIAGNOSTICS_VERSION, EARLIER_STUDIES_VERSION, WITHHOLDING_VERSION
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import RANGE_RISK
@@ -66,6 +66,8 @@ def _describe_cohorts(options: Options) -> str:
         "Rows: how many are in each table and group, and how many any two of these have in common. For each column, "
         "how many sites have any values in it, how many have dates, and how many have values other than 0, 1 or 2."
     )
+    if options.version >= EARLIER_STUDIES_VERSION:
+        text += " In how many persons they differ from the tables and groups of earlier studies, if these are few."
     if options.where_only:
         text += (
             f" For {', '.join(options.where_only)}: how many sites have fewer than {MIN_ROWS} rows of a selected value."

@@ -6,41 +6,67 @@ Three checks follow each other, so that each comes before the sums that it prote
 2. the rows that each entry selects, and their groups, before any value is counted;
 3. the complete rows of each model, curve and mean, before any value is summed.
 
+The first fails the study, and the others an entry, a group or a mean.
+
 A study is recorded only once it has passed all three, so one that has failed for too few rows can be corrected.
 """
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 import numpy as np
 
 from appliance.analysis.history import History, SummedRows
-from appliance.analysis.interface import Analysis, AnalysisError, Rows, SiteRows, Sums
+from appliance.analysis.interface import Analysis, AnalysisError, Rows, SiteRows, Sums, together
 from appliance.analysis.run import require_summable
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import INDISPENSABLE, RowSet
-from appliance.analysis.statistics.methods import Count, Method, Regression, columns_by_key
+from appliance.analysis.statistics.methods import (
+    Count,
+    Glm,
+    Method,
+    Regression,
+    Summary,
+    Survival,
+    columns_by_key,
+    table_names,
+)
 from appliance.analysis.statistics.near_sets import Comparison, Pair, compare_sets, name_earlier_study
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.statistics.withholding import COMPLEMENT, NEAR_EARLIER, Groups
+from appliance.analysis.statistics.subgroups import list_sites, needs_site_names
+from appliance.analysis.statistics.withholding import NEAR_COMPLEMENT, NEAR_EARLIER, Groups
 from appliance.common.small_counts import MIN_ROWS
 
 Withheld = dict[str, dict[str, str]]
 """For each table, the groups that it must withhold, with the reasons."""
 
 _NO_CONDITIONS = ""
-_SAME_ROWS = "select the same rows as that study"
+_WAIT = f"Wait until {MIN_ROWS} persons differ"
+_SAME_ROWS = f"{_WAIT}, or select the same rows"
+_SAME_COMPLETE_ROWS = (
+    "Missing values leave rows out, so drop the term that a few rows lack, list the earlier columns in require, or "
+    f"leave out {MIN_ROWS} more persons with where"
+)
 
 
 class EarlierStudies:
-    """The checks of one analysis, and the sets that it records."""
+    """The checks of one analysis, and the sets that it records.
+
+    Attributes:
+        sites: the names of the sites, if an entry has ``site_estimates``.
+        errors: for each table that must not be computed, the reason.
+    """
 
     def __init__(self, history: History, cohort: Columns, options: Options) -> None:
         self._history = history
         self._rows = cohort
         self._options = options
+        self._entries = options.analyses
+        self.sites: list[str] = []
+        self.withheld: Withheld = {}
+        self.errors: dict[str, str] = {}
         self._table_size = int(cohort.index.max(initial=0)) + 1
         self._columns = _sources(options, options.analyses)
         self._new_sets: dict[SummedRows, int] = {}
@@ -56,73 +82,119 @@ class EarlierStudies:
 
         comparison = yield from self._compare([self._cohort])
         if pair := comparison.near.get(self._cohort):
-            yield from _refuse(self._history, pair, "its rows", _SAME_ROWS)
+            refusal = yield from _describe_refusal(self._history, pair, "the study's rows", _SAME_ROWS)
+            raise AnalysisError(refusal)
         self._keep(comparison, [self._cohort])
 
-    def check_selections(self, sites: Sequence[str], own_site: str) -> Sums[Withheld]:
-        """Return the groups to withhold. Raises AnalysisError if an entry's rows are near earlier ones."""
-        selections: dict[SummedRows, str] = {}
-        groups_by_table: dict[str, dict[str, SummedRows]] = {}
-        for analysis in self._options.analyses:
-            families = tuple(f"selection {name}" for name in _sources(self._options, [analysis]))
-            if not families:
-                continue
+    def check_selections(self, own_site: str) -> Sums[list[Method]]:
+        """Set ``withheld``, add to ``errors``, and return the entries that may be computed.
 
-            by = columns_by_key(analysis).get("by")
-            needed = {*analysis.where, *([by] if by else [])}
-            selected = self._rows.only(needed).select(analysis.where)
-            selections[self._summed(selected, families, self._define(analysis))] = analysis.name
-            for table, label, group in _list_groups(analysis, selected, sites, own_site):
-                groups = groups_by_table.setdefault(table, {})
-                groups[label] = self._summed(group, families, self._define(analysis, label))
+        A summary or a table of curves whose groups are all withheld is returned without its ``by``.
+        """
+        if needs_site_names(self._options):
+            self.sites = yield from list_sites(own_site)
+
+        selections: dict[str, SummedRows] = {}
+        groups_by_table: dict[str, dict[str, SummedRows]] = {}
+        for analysis in self._entries:
+            if families := tuple(f"selection {name}" for name in _sources(self._options, [analysis])):
+                selected = _select(self._rows, analysis)
+                selections[analysis.name] = self._summed(selected, families, self._define(analysis))
+                for table, label, group in _list_groups(analysis, selected, self.sites, own_site):
+                    groups = groups_by_table.setdefault(table, {})
+                    groups[label] = self._summed(group, families, self._define(analysis, label))
         if not selections:
-            return {}
+            return self._entries
 
         all_groups = [rows for groups in groups_by_table.values() for rows in groups.values()]
-        comparison = yield from self._compare([*selections, *all_groups])
-        for rows, name in selections.items():
-            if pair := comparison.near.get(rows):
-                yield from _refuse(self._history, pair, f"the rows of {name}", _SAME_ROWS)
-        self._keep(comparison, selections)
+        comparison = yield from self._compare([*selections.values(), *all_groups])
+        near = {name: comparison.near[rows] for name, rows in selections.items() if rows in comparison.near}
+        yield from self._refuse_entries(near, "its rows", _SAME_ROWS)
 
-        withheld = {}
-        for table, groups in groups_by_table.items():
-            withheld[table] = _choose_withheld(groups, comparison)
-            self._keep(comparison, [rows for label, rows in groups.items() if label not in withheld[table]])
-        return withheld
+        self._entries = [analysis for analysis in self._entries if analysis.name not in near]
+        for analysis in self._entries:
+            if analysis.name in selections:
+                self._keep(comparison, [selections[analysis.name]])
+            for table in table_names(analysis):
+                self._withhold_groups(table, groups_by_table.get(table, {}), comparison)
+
+        self._entries = [self._without_empty_grouping(analysis) for analysis in self._entries]
+        return self._entries
 
     def check_sums(self, sets: Mapping[str, list[RowSet]], groups: Sequence[Groups]) -> Sums[None]:
-        """Withhold the means and the groups that are near earlier ones. Raises AnalysisError for a whole table.
+        """Withhold the means and the groups that are near earlier ones, and add whole tables that are to ``errors``.
 
         ``sets`` has the sets of each entry.
         """
         summed = self._summed_sets
-        for analysis in self._options.analyses:
+        entry_of = {}
+        for analysis in self._entries:
             for row_set in sets[analysis.name]:
                 if rows := self._describe_sum(analysis, row_set):
                     summed[row_set] = rows
+                    entry_of[row_set] = analysis.name
         if not summed:
             return
 
         comparison = yield from self._compare(list(summed.values()))
+        near: dict[str, Pair] = {}
         for row_set, rows in summed.items():
             pair = comparison.near.get(rows)
             if pair is None or row_set.is_withheld:
                 continue
             if rows.is_dispensable:
                 _withhold_means(row_set, summed)
-            elif not any(table_groups.resolve([row_set], NEAR_EARLIER) for table_groups in groups):
-                subject = f"the complete rows of {row_set.scope}"
-                yield from _refuse(self._history, pair, subject, "list that study's columns in require")
+            elif any(table_groups.resolve([row_set], NEAR_EARLIER) for table_groups in groups):
+                _report(self._history, pair)
+            else:
+                near[entry_of[row_set]] = pair
 
+        yield from self._refuse_entries(near, "its complete rows", _SAME_COMPLETE_ROWS)
+        for name in near:
+            for row_set in sets[name]:
+                row_set.is_withheld = True
         self._keep(comparison, summed.values())
 
     def record(self) -> None:
         """Record all sets that have passed, except for those that were withheld since."""
         withheld = {rows for row_set, rows in self._summed_sets.items() if row_set.is_withheld}
         sets = {rows: persons for rows, persons in self._new_sets.items() if rows not in withheld}
-        if sets:
+        if sets or self._history.allows_difference:  # the record uses up the permission
             self._history.record(self._cohort, sets)
+
+    def _refuse_entries(self, near: Mapping[str, Pair], subject: str, remedy: str) -> Sums[None]:
+        parts = {name: _describe_refusal(self._history, pair, subject, remedy) for name, pair in near.items()}
+        refusals = yield from together(parts)
+        for analysis in self._entries:
+            if analysis.name in refusals:
+                self.errors |= dict.fromkeys(table_names(analysis), f"not computed; see {analysis.name}")
+                self.errors[analysis.name] = refusals[analysis.name]
+
+    def _withhold_groups(self, table: str, groups: Mapping[str, SummedRows], comparison: Comparison) -> None:
+        """Withhold a table's groups that are near earlier ones, and keep the others for the record."""
+        near = {label: comparison.near[rows] for label, rows in groups.items() if rows in comparison.near}
+        reasons = dict.fromkeys(near, NEAR_EARLIER)
+        for pair in near.values():
+            _report(self._history, pair)
+
+        if complement := _choose_complement(groups, near, comparison):
+            reasons[complement] = NEAR_COMPLEMENT
+            # A later study of only this group would leave the near groups as the rest, so it is near as well.
+            rows = groups[complement]
+            hidden_persons = sum(pair.own_difference for pair in near.values())
+            self._new_sets[replace(rows, own_hidden_persons=hidden_persons)] = comparison.persons[rows]
+
+        self._keep(comparison, [rows for label, rows in groups.items() if label not in reasons])
+        if reasons:
+            self.withheld[table] = reasons
+
+    def _without_empty_grouping(self, analysis: Method) -> Method:
+        if not isinstance(analysis, Summary | Survival) or analysis.by is None:
+            return analysis
+
+        labels = self._options.restricted(analysis.where).labels(analysis.by)
+        is_any_shown = any(label not in self.withheld.get(analysis.name, ()) for label in labels)
+        return analysis if is_any_shown else self._options.ungrouped(analysis)
 
     def _compare(self, sets: Sequence[SummedRows]) -> Sums[Comparison]:
         return compare_sets(self._history, sets, self._cohort)
@@ -148,7 +220,9 @@ class EarlierStudies:
         """
         is_dispensable = row_set.dispensability != INDISPENSABLE
         is_term_level = isinstance(analysis, Regression) and bool(row_set.levels)
-        families = tuple(repr(family) for family in dict.fromkeys(row_set.families) if _is_lasting(family))
+        families = tuple(repr(family) for family in dict.fromkeys(row_set.families) if _is_additive(family))
+        if "cox" in row_set.families:  # risk sets mix the rows, so only the sums of the same model can be compared
+            families = (repr(("cox", *_sources(self._options, [analysis]))),)
         if row_set.is_withheld or is_term_level or not families:
             return None
 
@@ -156,6 +230,8 @@ class EarlierStudies:
         if is_dispensable:
             (name,) = row_set.present
             columns = self._options.sources(name)
+        elif isinstance(analysis, Glm):  # its estimates can give sums of its columns, however the other columns change
+            columns = _sources(self._options, [analysis])
 
         group = row_set.level_label or row_set.scope.partition(" for ")[2]
         return SummedRows(
@@ -184,10 +260,12 @@ def check_plugin(analysis: Analysis, rows: Rows, options: dict[str, Any]) -> Sum
         table = _as_cohort(history.whole_table())
         comparison = yield from compare_sets(history, [table], table)
         if pair := comparison.near.get(table):
-            yield from _refuse(history, pair, "its rows", "put back the data of that study")
+            refusal = yield from _describe_refusal(history, pair, "the table's rows", _WAIT)
+            raise AnalysisError(refusal)
         persons = comparison.persons[table]
 
-        recorded_columns = table.columns if table in comparison.repeated else None
+        needs_record = table not in comparison.repeated or history.allows_difference
+        recorded_columns = None if needs_record else table.columns
         while True:
             table = _as_cohort(history.whole_table())
             if table.columns != recorded_columns:
@@ -217,9 +295,17 @@ def _sources(options: Options, analyses: Iterable[Method]) -> tuple[str, ...]:
     return tuple(sorted(sources))
 
 
-def _is_lasting(family: object) -> bool:
-    """Return whether a family is that of all Cox models, of the sums of one column, or of the curves of one time."""
-    return family == "cox" or (isinstance(family, tuple) and family[0] in ("column", "curve"))
+def _is_additive(family: object) -> bool:
+    """Return whether a family is that of the sums of one column, or of the curves of one time."""
+    return isinstance(family, tuple) and family[0] in ("column", "curve")
+
+
+def _select(cohort: Columns, analysis: Method) -> Columns:
+    """Return the rows that meet an entry's conditions, with only the columns that select and group them."""
+    needed = set(analysis.where)
+    if by := columns_by_key(analysis).get("by"):
+        needed.add(by)
+    return cohort.only(needed).select(analysis.where)
 
 
 def _list_groups(
@@ -237,24 +323,20 @@ def _list_groups(
             yield analysis.site_table, site, rows.subset(np.full(len(rows), site == own_site))
 
 
-def _choose_withheld(groups: Mapping[str, SummedRows], comparison: Comparison) -> dict[str, str]:
-    """Return the reasons for the groups of one table that are near earlier ones, and for one that protects them.
+def _choose_complement(groups: Mapping[str, SummedRows], near: Mapping[str, Pair], comparison: Comparison) -> str:
+    """Return the group that must be withheld with the near groups of its table; empty if there is none.
 
     All rows minus the shown groups are the withheld groups. So these too must differ in enough persons together.
     """
-    near = {label: comparison.near[rows] for label, rows in groups.items() if rows in comparison.near}
-    reasons = dict.fromkeys(near, NEAR_EARLIER)
     if not near or sum(pair.difference for pair in near.values()) >= MIN_ROWS:
-        return reasons
+        return ""
 
     changed = {}
     for label, rows in groups.items():
         persons = comparison.persons[rows]
         if label not in near and rows not in comparison.repeated and persons >= MIN_ROWS:
             changed[label] = persons
-    if changed:
-        reasons[min(changed, key=changed.__getitem__)] = COMPLEMENT
-    return reasons
+    return min(changed, key=changed.__getitem__, default="")
 
 
 def _withhold_means(near: RowSet, row_sets: Iterable[RowSet]) -> None:
@@ -265,14 +347,16 @@ def _withhold_means(near: RowSet, row_sets: Iterable[RowSet]) -> None:
             row_set.is_withheld = True
 
 
-def _refuse(history: History, pair: Pair, subject: str, remedy: str) -> Sums[NoReturn]:
-    study = yield from name_earlier_study(pair)
+def _report(history: History, pair: Pair) -> None:
     if pair.own_difference > 0 and not history.allows_difference:
-        history.report(study)
+        history.report()
 
-    raise AnalysisError(
-        f"{subject} differ from those of the earlier study {study} by fewer than {MIN_ROWS} persons, whom the two "
-        f"results would reveal, so no value was summed. Wait until {MIN_ROWS} persons differ, or {remedy}. Or ask the "
-        "sites that have these persons, whose logs say so, to run p2pfl-node study approve --allow-difference for this "
-        "study; then delete it, and start it again"
+
+def _describe_refusal(history: History, pair: Pair, subject: str, remedy: str) -> Sums[str]:
+    _report(history, pair)
+    study = yield from name_earlier_study(pair)
+    return (
+        f"{subject} differ from those of the earlier study {study} by fewer than {MIN_ROWS} persons, whom subtraction "
+        f"would reveal. {remedy}. Or have their sites, whose logs say so, run p2pfl-node study approve NAME "
+        "--allow-difference"
     )

@@ -68,6 +68,11 @@ def protect_tables(tables: Mapping[str, ResultTable], options: Options) -> dict[
     """Return the tables with each figure rounded or withheld from which a count follows that any of them hides."""
     analyses = {name: analysis for analysis in options.analyses for name in table_names(analysis)}
     valid = {name: table for name, table in tables.items() if not table.error}
+    for name, table in valid.items():
+        analysis = analyses[name]
+        if isinstance(analysis, Summary | Survival) and table.details.get("by") is None:  # it may withhold all groups
+            analyses[name] = options.ungrouped(analysis)
+    options = replace(options, analyses=[analyses[analysis.name] for analysis in options.analyses])
 
     cells: list[HiddenCell] = []
     rare_events: list[HiddenCell] = []

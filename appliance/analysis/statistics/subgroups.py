@@ -43,6 +43,10 @@ _ATTEMPTS = 20
 SITE_NAME_BYTES = 128
 
 
+def needs_site_names(options: Options) -> bool:
+    return any(isinstance(analysis, Regression) and analysis.site_estimates for analysis in options.analyses)
+
+
 def list_sites(own_site: str) -> Sums[list[str]]:
     """Return the sorted names of all sites. Raises AnalysisError if two sites have the same name.
 

@@ -1,7 +1,7 @@
 """A summary that withholds some of its groups. Their rows are counted and summed only together."""
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection
 
 import numpy as np
 from msgspec.structs import replace
@@ -16,21 +16,16 @@ from appliance.analysis.statistics.summary import plan_summary
 OTHER_GROUPS = "other groups"
 
 
-def plan_shown_groups(analysis: Summary, columns: Columns, withheld: Mapping[str, str]) -> Sums[Plan]:
-    """Plan a summary in which the ``withheld`` groups, given with their reasons, join the rows that have no group."""
+def plan_shown_groups(analysis: Summary, columns: Columns, withheld: Collection[str]) -> Sums[Plan]:
+    """Plan a summary in which the ``withheld`` groups join the rows that have no group."""
     by = analysis.by or ""
-    options = columns.options
-    is_shown = np.array([label not in withheld for label in options.labels(by)])
-    if is_shown.any():
-        plan = yield from plan_summary(analysis, _keep_levels(columns, by, is_shown))
-    else:
-        plan = yield from plan_summary(replace(analysis, by=None, variables=options.variables(analysis)), columns)
+    is_shown = np.array([label not in withheld for label in columns.options.labels(by)])
+    plan = yield from plan_summary(analysis, _keep_levels(columns, by, is_shown))
 
     def compute() -> Sums[ResultTable]:
         table = yield from plan.compute()
         groups = [OTHER_GROUPS if group == f"{by} missing" else group for group in table.columns["group"]]
-        warnings = [f"No figures for {label}: {reason}." for label, reason in withheld.items()]
-        return replace(table, columns=table.columns | {"group": groups}, warnings=table.warnings + warnings)
+        return replace(table, columns=table.columns | {"group": groups})
 
     return dataclasses.replace(plan, compute=compute)
 

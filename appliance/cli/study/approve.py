@@ -125,12 +125,10 @@ def approve(
     approved = name
     if variants:
         approved += f" and {_describe_variants(details, config.node, variants)}"
-    click.echo(wrap(escape_invisible(f"Approved {approved}. {_describe_next(details.view)}")))
+    outlook = _describe_difference(details.view) if allow_difference else _describe_next(details.view)
+    click.echo(wrap(escape_invisible(f"Approved {approved}. {outlook}")))
     if variants and details.study.privacy.epsilon is None:
         click.echo("Variants are approved only while this site's data is unchanged.")
-
-    if allow_difference:
-        click.echo(wrap(_describe_difference(details.view)))
 
     if details.view.state != "finished" and details.view.includes(config.node):
         _print_readiness(api, name)

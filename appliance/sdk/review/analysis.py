@@ -81,10 +81,7 @@ def _describe_audience(details: StudyDetails) -> Iterator[str]:
         yield "That includes members that take no part (outside privacy.sites)."
     if not details.study.privacy.trusted_sites:
         yield "Secure aggregation hides each site's part of a total, unless the other sites combine what they know."
-    yield (
-        f"Members see all counts exactly, even a count of 1. The result shows a small count as <{MIN_ROWS}, but it "
-        "can often be worked out. Have a result checked before you publish it."
-    )
+    yield f"Members see all counts exactly, even a count of 1. Only the result shows a small count as <{MIN_ROWS}."
 
 
 def _privacy_risks(details: StudyDetails) -> Iterator[str]:
@@ -96,4 +93,7 @@ def _privacy_risks(details: StudyDetails) -> Iterator[str]:
     if cohort and cohort.where:
         yield "If the conditions select only one person, the totals show that person's values to the members."
     yield "If only one site has rows in a group, the group's totals are that site's."
-    yield "If two studies differ in only a few rows or sites, subtracting their totals reveals these rows or sites."
+    yield (
+        f"The study can't differ from an earlier one by fewer than {MIN_ROWS} persons, or by one site, unless the "
+        "sites concerned allow it. A combination of several studies can still reveal them."
+    )

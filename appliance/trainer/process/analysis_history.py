@@ -6,9 +6,11 @@
 There is more than one key only if a backup was restored on a machine that had run an analysis.
 """
 
+import dataclasses
 import functools
 import hashlib
 import hmac
+import logging
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -34,6 +36,8 @@ _SUFFIX = ".sketch"
 _KEY_MAGIC = b"p2pfl-node sketch key 1\n"
 _MAGIC = b"p2pfl-node summed rows 1\n"
 
+log = logging.getLogger(__name__)
+
 
 class _RecordedSet(Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
     """A ``SummedRows``, with its size at all sites and at this site."""
@@ -43,6 +47,7 @@ class _RecordedSet(Struct, frozen=True, forbid_unknown_fields=True, array_like=T
     is_dispensable: bool
     persons: int
     own_persons: int
+    own_hidden_persons: int
     sketch: SetSketch
 
 
@@ -83,6 +88,7 @@ class AnalysisHistory:
         self._task = study.task
         self._start = hashlib.sha256(f"{study.digest} {started_at!r}".encode()).hexdigest()
         self._table = table
+        self.has_reported = False
         self._read_permission = read_permission
         self._records: dict[Path, _KeyedRecord] = {}
         self._sketchers: dict[tuple[bytes, Identity], RowSketcher] = {}
@@ -130,9 +136,11 @@ class AnalysisHistory:
 
                 sketcher = self._sketcher(key, record.identity)
                 difference = sketcher.count_difference(sketcher.sketch(rows), earlier.sketch)
+                difference += earlier.own_hidden_persons
                 if earlier.is_dispensable and not rows.is_dispensable:
-                    # A mean has one column, of which a new export may change a few cells. That refuses no model.
-                    difference += sketcher.count_difference(sketcher.sketch(cohort), record.cohort)
+                    # A mean has only one of a model's columns, but the changes in all of them count.
+                    model_columns = sketcher.sketch(dataclasses.replace(cohort, columns=rows.columns))
+                    difference = max(difference, sketcher.count_difference(model_columns, record.cohort))
 
                 yield EarlierRows(
                     id=earlier.id,
@@ -143,13 +151,17 @@ class AnalysisHistory:
                     own_difference=min(difference, MIN_ROWS),
                 )
 
-    def report(self, earlier_study: str) -> None:
+    def report(self) -> None:
         """See ``History``."""
-        self._table.warn(
-            f"this site has some of the few persons in which {self._name} differs from the earlier study "
-            f"{earlier_study}. To let all members learn their values: "
-            f"p2pfl-node study approve {self._name} --allow-difference"
-        )
+        if not self.has_reported:
+            self.has_reported = True
+            log.warning(
+                "study %s differs from an earlier one in a few persons, some of them at this site, so it is refused or "
+                "withholds figures. To let all members learn their values: p2pfl-node study approve %s "
+                "--allow-difference",
+                self._name,
+                self._name,
+            )
 
     def record(self, cohort: SummedRows, sets: Mapping[SummedRows, int]) -> None:
         """See ``History``."""
@@ -163,6 +175,7 @@ class AnalysisHistory:
                 is_dispensable=rows.is_dispensable,
                 persons=persons,
                 own_persons=sketcher.count_persons(rows),
+                own_hidden_persons=rows.own_hidden_persons,
                 sketch=sketcher.sketch(rows),
             )
             recorded_sets.append(recorded)

@@ -1,8 +1,8 @@
 """Sketches sets of a table's rows, and counts the persons in which a set differs from a recorded one.
 
-With an identifier, the count is exact. Without one, a row stands for a person, and the count is the lower of two
-estimates: by the rows' whole content, which also changes with a column that no study uses; and, for two sets of the
-same definition, by the histogram of each column.
+With an identifier, the count is exact. Without one, a row's whole content stands for its person, and changes also with
+a column that no study uses. An export may renumber its identifiers too. So two sets of the same definition differ in no
+more persons than the histograms of their columns show.
 """
 
 import functools
@@ -20,6 +20,7 @@ from appliance.tables.cell_hashes import Hashes
 from appliance.tables.equal_rows import count_distinct
 from appliance.trainer.tabular.analysis_rows import TableRows
 from appliance.trainer.tabular.sketches import (
+    CAPACITY,
     SKETCH_BYTES,
     Residues,
     count_differences,
@@ -51,7 +52,7 @@ class SetSketch(Struct, frozen=True, forbid_unknown_fields=True, array_like=True
     Attributes:
         definition: a digest of ``SummedRows.definition``.
         by_person: for each column and for ``_MEMBERSHIP``, the sketch of the persons with their values.
-        histograms: for each column, the sketch of its values alone; empty if the dataset declares an ``id``.
+        histograms: for each column, the sketch of its values alone.
     """
 
     rows: int
@@ -78,15 +79,11 @@ class RowSketcher:
 
     def sketch(self, rows: SummedRows) -> SetSketch:
         """Return what a record keeps of a set."""
-        histograms = {}
-        if not self._identity.is_declared:
-            histograms = self._sketch_each(rows, rows.columns, self._sketch_histogram)
-
         return SetSketch(
             rows=int(np.bitwise_count(rows.bits).sum()),
             definition=hashlib.sha256(self._key + rows.definition.encode()).digest()[:8],
             by_person=self._sketch_each(rows, (_MEMBERSHIP, *rows.columns), self._sketch_persons),
-            histograms=histograms,
+            histograms=self._sketch_each(rows, rows.columns, self._sketch_histogram),
         )
 
     def count_difference(self, own: SetSketch, earlier: SetSketch) -> int:
@@ -100,7 +97,8 @@ class RowSketcher:
             added_or_removed = _compare(own.by_person, earlier.by_person, [_MEMBERSHIP])
             difference -= _count_pairs(added_or_removed, net_rows)
 
-        if difference and own.histograms and own.definition == earlier.definition:
+        may_be_too_high = difference == CAPACITY if self._identity.is_declared else difference > 0
+        if may_be_too_high and own.definition == earlier.definition:
             changed_cells = 0
             for column in own.histograms.keys() & earlier.histograms.keys():
                 changed_cells += _count_pairs(_compare(own.histograms, earlier.histograms, [column]), net_rows)

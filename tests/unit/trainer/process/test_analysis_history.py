@@ -10,6 +10,7 @@ import pytest
 
 from appliance.analysis.result import decode_tables
 from appliance.analysis.run import recompute, run_locally
+from appliance.analysis.statistics.publication import protect_result
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.loading.task_code import code_digest
@@ -85,6 +86,7 @@ class Consortium:
         self.transcript, error = run_locally(analysis, task.options, self.rows)
         assert recompute(analysis, task.options, self.transcript) == self.transcript.result
         self.tables = decode_tables(self.transcript.result)
+        assert protect_result(self.transcript.result, task).tables.keys() == self.tables.keys()
         return error
 
     def is_refused(self, *analyses, **more):
@@ -143,12 +145,12 @@ def test_refusal_names_the_study_sums_no_value_and_tells_only_the_sites_concerne
     assert "study-0" in sites.run(BY_STAGE, CURVES)
     assert not any(totals.floats for totals in sites.transcript.sums)
     assert len(sites.transcript.sums) == 4  # the size, the difference, the objections and the name
-    assert {site for site, rows in sites.rows.items() if rows.findings} == concerned
+    assert {site for site, rows in sites.rows.items() if rows.history.has_reported} == concerned
     assert sites.is_refused(BY_STAGE, CURVES)
 
 
 def test_ten_changes_of_several_kinds_and_columns_pass_in_every_table(with_id):
-    study = (SUMMARY, CURVES | {"by": None}, MODEL, COX)
+    study = (SUMMARY, CURVES | {"by": None}, MODEL | {"terms": ["age", "bmi"]}, COX)
     assert not with_id.run(*study)
     with_id.remove(3)
     with_id.add(3)
@@ -255,18 +257,77 @@ def test_group_that_differs_by_few_is_withheld_with_a_group_that_has_changed_eno
         assert sites.groups_with("logistic-subgroups", "estimate") == {"stage=III"}
 
     sites.add(12, stage="II")
+    sites.add(12, stage="I")
     assert not sites.run(*study)
     assert sites.means("age").keys() == {"all", "stage=I", "stage=II", "stage=III"}
 
 
-def test_summary_without_any_shown_group_keeps_its_overall_figures(sites):
-    by_death = SUMMARY | {"by": "dead"}
-    assert not sites.run(by_death)
-    sites.add(2, dead=1)
-    sites.add(20, dead=0)
-    assert not sites.run(by_death)
+def test_tables_without_any_shown_group_keep_their_overall_figures(sites):
+    study = (BY_STAGE, CURVES)
+    assert not sites.run(*study)
+    sites.add(2, stage="I")
+    sites.add(2, stage="II")
+    sites.add(20, stage="III")
+    assert not sites.run(*study)
     assert sites.means("age") == {"all": pytest.approx(sites.table.age.mean())}
-    assert "dead" not in sites.tables["summary"].columns["variable"]
+    assert sites.groups_with("survival", "survival") == {"all"}
+    assert "stage" not in sites.tables["summary"].columns["variable"]
+
+
+def test_group_that_was_withheld_to_protect_another_is_refused_alone_until_their_site_allows_it(sites):
+    assert not sites.run(BY_STAGE)
+    sites.add(1, stage="II", site="c")
+    sites.add(20, stage="I")
+    assert not sites.run(BY_STAGE)
+
+    assert sites.is_refused(SUMMARY, where={"stage": ["I"]})
+    sites.permissions["c"] = "first"
+    assert not sites.run(SUMMARY, where={"stage": ["I"]})
+
+
+@pytest.mark.parametrize("near", [{"where": {"stage": ["II"]}}, {"terms": ["age", "bmi"], "by": "stage"}])
+def test_entry_that_differs_by_few_in_a_new_export_fails_alone(sites, near):
+    study = (SUMMARY, MODEL | near, COX)
+    assert not sites.run(*study)
+    sites.add(1, stage="II")
+    sites.add(20, stage="I", bmi=np.nan)
+
+    for _ in range(2):
+        assert sites.is_refused(*study)
+        assert {name.partition("-")[0] for name, table in sites.tables.items() if table.error} == {"logistic"}
+        assert sites.means("age") == {"all": pytest.approx(sites.table.age.mean())}
+
+
+@pytest.mark.parametrize("first", [MODEL, SUMMARY])
+def test_export_that_updates_the_follow_up_reveals_no_withdrawn_age(sites, first):
+    assert not sites.run(first, COX)
+    sites.remove(1)
+    sites.correct(slice(300), "days")
+
+    assert sites.is_refused(SUMMARY, MODEL, COX)
+    assert [name for name, table in sites.tables.items() if table.error] == ["logistic"]
+    assert not sites.means("age")
+
+
+def test_permission_is_used_up_by_a_run_that_does_not_need_it(sites):
+    assert not sites.run(SUMMARY)
+    sites.permissions = dict.fromkeys(SITES, "first")
+    assert not sites.run(SUMMARY)
+    sites.remove(1)
+    assert sites.is_refused(SUMMARY)
+
+
+def test_cox_model_may_gain_a_term_that_a_few_rows_lack(sites):
+    sites.table.loc[:1, "bmi"] = np.nan
+    assert not sites.run(SUMMARY, COX)
+    assert not sites.run(COX | {"terms": ["age", "stage", "bmi"]})
+
+
+def test_withdrawal_is_noticed_in_an_export_with_new_identifiers(sites):
+    assert not sites.run(SUMMARY)
+    sites.remove(1)
+    sites.table = sites.table.assign(pid=range(len(sites.table)))
+    assert sites.is_refused(SUMMARY)
 
 
 def test_few_changes_at_a_small_site_withhold_only_its_own_estimate_and_one_more(sites):
