@@ -55,6 +55,7 @@ def analyze(data: Data, trainer_dir: Path | None) -> tuple[float, str]:
     if trainer_dir is not None:
         rows.history = AnalysisHistory(trainer_dir, STUDY, start, rows, read_permission=lambda: "")
     _, error = run_locally(load_analysis(TASK, None), OPTIONS, {"site": rows})
+    rows.history.save()
     return time.process_time() - start, error
 
 

@@ -84,7 +84,10 @@ class History(Protocol):
         """Tell this site's operator that its persons are among the few for which a figure is refused."""
 
     def record(self, cohort: SummedRows, sets: Mapping[SummedRows, int]) -> None:
-        """Durably record the sets that this analysis sums, each with its size at all sites."""
+        """Record the sets that this analysis sums, each with its size at all sites."""
+
+    def save(self) -> None:
+        """Make the record durable. The trainer calls this, not the analysis."""
 
 
 class NoHistory:
@@ -107,4 +110,7 @@ class NoHistory:
         pass
 
     def record(self, cohort: SummedRows, sets: Mapping[SummedRows, int]) -> None:
+        pass
+
+    def save(self) -> None:
         pass

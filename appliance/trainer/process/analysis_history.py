@@ -91,6 +91,7 @@ class AnalysisHistory:
         self.has_reported = False
         self._read_permission = read_permission
         self._records: dict[Path, _KeyedRecord] = {}
+        self._unsaved: _Record | None = None
         self._sketchers: dict[tuple[bytes, Identity], RowSketcher] = {}
 
     @property
@@ -180,15 +181,23 @@ class AnalysisHistory:
             )
             recorded_sets.append(recorded)
 
-        record = _Record(
+        self._unsaved = _Record(
             study=self._name,
             identity=self._own_identity,
             permission=self._read_permission(),
             cohort=sketcher.sketch(cohort),
             sets=recorded_sets,
         )
-        key_directory, _ = self._own_key
-        write_checksummed(key_directory / f"{self._start}{_SUFFIX}", _MAGIC, msgspec.msgpack.encode(record))
+
+    def save(self) -> None:
+        """Write the latest ``record`` durably. Call this before the next sum leaves, if the rows are unchanged.
+
+        A restarted trainer replays the analysis on today's table, which must not replace the rows that were summed.
+        """
+        if self._unsaved is not None:
+            key_directory, _ = self._own_key
+            write_checksummed(key_directory / f"{self._start}{_SUFFIX}", _MAGIC, msgspec.msgpack.encode(self._unsaved))
+            self._unsaved = None
 
     @property
     def _own_identity(self) -> Identity:

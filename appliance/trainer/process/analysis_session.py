@@ -134,6 +134,7 @@ class AnalysisSession:
             raise OperatorError(f"the analysis {self._study.task.name} fails: {contribution.question.error}")
         if order.kind == ANALYSIS_ROUND:
             self._save_record(order, record, rows)
+            rows.history.save()
 
         self._state = _RunState(rows=rows, run=run)
         if order.kind == INITIAL_MODEL:

@@ -84,6 +84,8 @@ class Consortium:
 
         analysis = load_analysis(task, self.folder)
         self.transcript, error = run_locally(analysis, task.options, self.rows)
+        for rows in self.rows.values():
+            rows.history.save()
         assert recompute(analysis, task.options, self.transcript) == self.transcript.result
         self.tables = decode_tables(self.transcript.result)
         assert protect_result(self.transcript.result, task).tables.keys() == self.tables.keys()

@@ -138,6 +138,20 @@ def test_study_that_starts_again_uses_the_present_rows(site):
     assert site.finish() == {"a": [33], "b": [330]}
 
 
+def test_replay_on_changed_rows_leaves_the_record_of_the_summed_rows(site):
+    site.add_first()
+    site.file.write_text(TABLE + "3,30,z\n")
+    site.restart()
+    with pytest.raises(OperatorError, match="restore the file"):
+        site.execute()
+
+    site.transcript = Transcript(site.study.digest)
+    site.started_at = 1.0
+    while site.transcript.result is None:
+        site.add()
+    assert decode_tables(site.transcript.result) == {}
+
+
 def test_missing_record_is_refused_after_the_first_sum(site):
     site.add()
     (record,) = (site.folder / "trainer" / RECORDS_DIR).glob("*.json")
