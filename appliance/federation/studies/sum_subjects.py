@@ -17,6 +17,8 @@ from appliance.protocol.study_kind import LDA_ROUNDS
 
 _DIGEST_DIGITS = 24
 _MAX_NAME_CHARS = 64
+_ROW_OPTIONS = ("where", "label", "split")
+"""The options of a table that decide which rows train."""
 _STATISTICS = 0
 """The step of the statistics round, and of all sums of an analysis. The training rounds are the steps from 1 on."""
 
@@ -139,27 +141,33 @@ def _start_subjects(state: StudyState, step: int) -> Subjects:
     task = study.task
     if not study.kind.has_model:
         columns = _columns(state, "numbers", "categories")
-        options = msgspec.json.encode([task.code_digest, task.options], order="sorted")
-        definition = hashlib.sha256(options).hexdigest()[:_DIGEST_DIGITS]
+        definition = _digest([task.code_digest, task.options])
         return _subject(state, "totals", task.name, columns=columns, definition=definition)
 
+    rows = _digest([task.options.get(key) for key in _ROW_OPTIONS])
     if step == _STATISTICS:
         if not state.initial.columns:
             return {}  # the sites report only their row counts
         keys = ("numbers",) if state.initial.classes else ("numbers", "label")
-        return _subject(state, "column sums", task.name, columns=_columns(state, *keys))
+        return _subject(state, "column sums", task.name, columns=_columns(state, *keys), definition=rows)
 
     # Neither the seed nor the initial weights change these sums.
     if study.computes_last_layer:
         backbone = tuple(sorted(task.files.values()))
         return _subject(state, "feature sums", str(step), columns=backbone)
     if study.kind.sums_histograms and study.initial is None:
-        return _subject(state, "histograms", str(step), columns=_columns(state, "numbers", "categories"))
+        columns = _columns(state, "numbers", "categories")
+        return _subject(state, "histograms", str(step), columns=columns, definition=rows)
 
     subjects = dict(_model_subject(state, state.initial.digest))
     if state.initial.source:
         subjects.update(_model_subject(state, state.initial.source))
     return subjects
+
+
+def _digest(options: object) -> str:
+    encoded = msgspec.json.encode(options, order="sorted")
+    return hashlib.sha256(encoded).hexdigest()[:_DIGEST_DIGITS]
 
 
 def _base_subject(state: StudyState) -> Subjects:

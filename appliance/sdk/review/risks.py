@@ -104,12 +104,12 @@ def _update_risks(study: Study) -> Iterator[str]:
     if privacy.exchange != "sum":
         return
 
-    text = "A member can work out this site's update by comparing two sums, of which only one includes this site."
+    text = "A dishonest member can work out this site's update by comparing sums with and without this site."
     if privacy.epsilon is None:
         yield f"{text} Only differential privacy protects against that, and this study has none."
     else:
         yield f"{text} Only the noise of differential privacy protects the rows then."
-    yield "If this site withdraws, and a round is repeated without it, the difference can reveal its last update."
+    yield "No sum is repeated without only this site, as after a withdrawal, unless this site agrees."
 
 
 def _tree_risks(study: Study) -> Iterator[str]:

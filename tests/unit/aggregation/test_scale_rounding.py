@@ -72,10 +72,10 @@ def test_constant_column_keeps_its_value(value, rows):
     assert std <= 1e-7 * abs(value)
 
 
-@pytest.mark.parametrize("rare_value", [0, 1])
+@pytest.mark.parametrize(("rare_value", "other"), [(0, 1), (1, 0), (1, 2), (2, 1), (-1, 1), (1, -1)])
 @pytest.mark.parametrize("rows", [30, 2000])
-def test_rare_indicator_is_scaled_but_not_counted(rare_value, rows):
-    results = [statistics(np.where(np.arange(rows) < rare, rare_value, 1 - rare_value)) for rare in range(1, 11)]
+def test_rare_indicator_is_scaled_but_not_counted(rare_value, other, rows):
+    results = [statistics(np.where(np.arange(rows) < rare, rare_value, other)) for rare in range(1, 11)]
     assert all(np.array_equal(result, results[0]) for result in results)
     _, _, mean, std = results[0][:, 0]
     assert 1 <= abs(rare_value - mean) / std < 20

@@ -119,6 +119,18 @@ def test_site_is_exposed_only_if_the_sums_can_be_subtracted(case, earlier, later
     assert not log.exposed("second", later, members=THREE)
 
 
+@pytest.mark.parametrize("model", ["network", "trees"])
+def test_agreement_for_one_cohort_releases_no_other(model):
+    log = History()
+    log.begin("first", task=table("age", model=model))
+    log.sum("first", FOUR, rounds=2)
+    log.begin("cohort", task=table("age", model=model, where={"age": {"from": 60}}), model=OTHER)
+    log.sum("cohort", THREE, rounds=2)
+
+    log.begin("whole", task=table("age", model=model), model=OTHER)
+    assert log.exposed("whole", THREE) == {"node3"}
+
+
 def test_two_sites_less_expose_nobody():
     log = History()
     log.begin("first")
