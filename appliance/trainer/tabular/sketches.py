@@ -10,12 +10,11 @@ Two elements rarely share a position, which lowers the count: for ten elements, 
 import functools
 
 import numpy as np
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from numpy.typing import NDArray
 
 from appliance.analysis.statistics.differencing import rank_modulo
 from appliance.common.small_counts import MIN_ROWS
-from appliance.tables.cell_hashes import Hashes
+from appliance.tables.cell_hashes import Hashes, splitmix64
 
 KEY_BYTES = 32
 CAPACITY = 2 * MIN_ROWS
@@ -23,21 +22,26 @@ CAPACITY = 2 * MIN_ROWS
 _PRIME = 65521
 _POWERS = 2 * CAPACITY - 1
 SKETCH_BYTES = 2 * _POWERS
-_CHUNK = 2**18
+_CHUNK = 2**15
 
 Residues = NDArray[np.uint16]
 """Numbers from 1 to the prime minus 1."""
 
 
 def hash_pairs(key: bytes, first: Hashes, second: Hashes) -> Residues:
-    """Return a keyed hash of each pair of numbers. AES on single blocks serves as the pseudorandom function."""
-    encryptor = Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305 - nothing is decrypted
+    """Return a keyed hash of each pair of numbers.
+
+    It is not a cipher, which a site's own Python may lack. Only sums of these 16 bits are stored, and none is sent.
+    """
+    key_words = np.frombuffer(key, "<u8")
     residues = np.empty(len(first), np.uint16)
-    for start in range(0, len(first), _CHUNK):
+    for start in range(0, len(first), _CHUNK):  # a chunk stays in the CPU's cache
         part = slice(start, start + _CHUNK)
-        blocks = np.column_stack([first[part], second[part]]).astype("<u8", copy=False)
-        words = np.frombuffer(encryptor.update(blocks.tobytes()), "<u4")
-        residues[part] = words[::4] % (_PRIME - 1) + 1
+        mixed = splitmix64(first[part] ^ key_words[0])
+        mixed = splitmix64(mixed + key_words[1]) ^ second[part]
+        mixed = splitmix64(mixed + key_words[2])
+        mixed = splitmix64(mixed ^ key_words[3])
+        residues[part] = mixed % np.uint64(_PRIME - 1) + np.uint64(1)
     return residues
 
 
