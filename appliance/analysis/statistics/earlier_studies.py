@@ -11,15 +11,13 @@ The first fails the study, and the others an entry, a group or a mean.
 A study is recorded only once it has passed all three, so one that has failed for too few rows can be corrected.
 """
 
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, cast
 
 import numpy as np
 
 from appliance.analysis.history import History, SummedRows
-from appliance.analysis.interface import Analysis, AnalysisError, Rows, SiteRows, Sums, together
-from appliance.analysis.run import require_summable
+from appliance.analysis.interface import AnalysisError, Sums, together
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import INDISPENSABLE, RowSet
@@ -33,7 +31,14 @@ from appliance.analysis.statistics.methods import (
     columns_by_key,
     table_names,
 )
-from appliance.analysis.statistics.near_sets import Comparison, Pair, compare_sets, name_earlier_study
+from appliance.analysis.statistics.near_sets import (
+    WAIT,
+    Comparison,
+    Pair,
+    compare_sets,
+    describe_refusal,
+    report_own_persons,
+)
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.subgroups import list_sites, needs_site_names
 from appliance.analysis.statistics.withholding import NEAR_COMPLEMENT, NEAR_EARLIER, Groups
@@ -42,9 +47,7 @@ from appliance.common.small_counts import MIN_ROWS
 Withheld = dict[str, dict[str, str]]
 """For each table, the groups that it must withhold, with the reasons."""
 
-_NO_CONDITIONS = ""
-_WAIT = f"Wait until {MIN_ROWS} persons differ"
-_SAME_ROWS = f"{_WAIT}, or select the same rows"
+_SAME_ROWS = f"{WAIT}, or select the same rows"
 _SAME_COMPLETE_ROWS = (
     "Missing values leave rows out, so drop the term that a few rows lack, list the earlier columns in require, or "
     f"leave out {MIN_ROWS} more persons with where"
@@ -56,6 +59,7 @@ class EarlierStudies:
 
     Attributes:
         sites: the names of the sites, if an entry has ``site_estimates``.
+        withheld: the groups that ``check_selections`` has withheld.
         errors: for each table that must not be computed, the reason.
     """
 
@@ -72,7 +76,7 @@ class EarlierStudies:
         self._new_sets: dict[SummedRows, int] = {}
         self._summed_sets: dict[RowSet, SummedRows] = {}
 
-        families = _cohort_families(self._columns)
+        families = cohort_families(self._columns)
         self._cohort = self._summed(cohort, families, definition=describe_conditions(options.where))
 
     def check_cohort(self) -> Sums[None]:
@@ -82,7 +86,7 @@ class EarlierStudies:
 
         comparison = yield from self._compare([self._cohort])
         if pair := comparison.near.get(self._cohort):
-            refusal = yield from _describe_refusal(self._history, pair, "the study's rows", _SAME_ROWS)
+            refusal = yield from describe_refusal(self._history, pair, "the study's rows", _SAME_ROWS)
             raise AnalysisError(refusal)
         self._keep(comparison, [self._cohort])
 
@@ -145,7 +149,7 @@ class EarlierStudies:
             if rows.is_dispensable:
                 _withhold_means(row_set, summed)
             elif any(table_groups.resolve([row_set], NEAR_EARLIER) for table_groups in groups):
-                _report(self._history, pair)
+                report_own_persons(self._history, pair)
             else:
                 near[entry_of[row_set]] = pair
 
@@ -163,7 +167,7 @@ class EarlierStudies:
             self._history.record(self._cohort, sets)
 
     def _refuse_entries(self, near: Mapping[str, Pair], subject: str, remedy: str) -> Sums[None]:
-        parts = {name: _describe_refusal(self._history, pair, subject, remedy) for name, pair in near.items()}
+        parts = {name: describe_refusal(self._history, pair, subject, remedy) for name, pair in near.items()}
         refusals = yield from together(parts)
         for analysis in self._entries:
             if analysis.name in refusals:
@@ -175,7 +179,7 @@ class EarlierStudies:
         near = {label: comparison.near[rows] for label, rows in groups.items() if rows in comparison.near}
         reasons = dict.fromkeys(near, NEAR_EARLIER)
         for pair in near.values():
-            _report(self._history, pair)
+            report_own_persons(self._history, pair)
 
         if complement := _choose_complement(groups, near, comparison):
             reasons[complement] = NEAR_COMPLEMENT
@@ -243,46 +247,7 @@ class EarlierStudies:
         )
 
 
-def check_plugin(analysis: Analysis, rows: Rows, options: dict[str, Any]) -> Sums[Mapping[str, Any]]:
-    """Run a plug-in, unless the whole table is near an earlier study's cohort.
-
-    Its own choice of rows is unknown. The check covers the columns that it has read before its first sum.
-    """
-    sums = analysis(rows, options)
-    if not isinstance(sums, Generator):
-        raise AnalysisError("it is not a generator: yield a list of arrays, and return the tables")
-
-    history = cast(SiteRows, rows).history
-    try:
-        arrays = next(sums)
-        require_summable(arrays)  # while the site can still correct its table
-
-        table = _as_cohort(history.whole_table())
-        comparison = yield from compare_sets(history, [table], table)
-        if pair := comparison.near.get(table):
-            refusal = yield from _describe_refusal(history, pair, "the table's rows", _WAIT)
-            raise AnalysisError(refusal)
-        persons = comparison.persons[table]
-
-        needs_record = table not in comparison.repeated or history.allows_difference
-        recorded_columns = None if needs_record else table.columns
-        while True:
-            table = _as_cohort(history.whole_table())
-            if table.columns != recorded_columns:
-                history.record(table, {table: persons})
-                recorded_columns = table.columns
-
-            totals = yield arrays
-            arrays = sums.send(totals)
-    except StopIteration as end:
-        return cast(Mapping[str, Any], end.value)
-
-
-def _as_cohort(table: SummedRows) -> SummedRows:
-    return replace(table, families=_cohort_families(table.columns), definition=_NO_CONDITIONS)
-
-
-def _cohort_families(columns: Iterable[str]) -> tuple[str, ...]:
+def cohort_families(columns: Iterable[str]) -> tuple[str, ...]:
     return tuple(f"cohort {name}" for name in columns)
 
 
@@ -345,18 +310,3 @@ def _withhold_means(near: RowSet, row_sets: Iterable[RowSet]) -> None:
         is_same_column = (row_set.scope, row_set.present) == (near.scope, near.present)
         if is_same_column and row_set.dispensability >= near.dispensability:
             row_set.is_withheld = True
-
-
-def _report(history: History, pair: Pair) -> None:
-    if pair.own_difference > 0 and not history.allows_difference:
-        history.report()
-
-
-def _describe_refusal(history: History, pair: Pair, subject: str, remedy: str) -> Sums[str]:
-    _report(history, pair)
-    study = yield from name_earlier_study(pair)
-    return (
-        f"{subject} differ from those of the earlier study {study} by fewer than {MIN_ROWS} persons, whom subtraction "
-        f"would reveal. {remedy}. Or have their sites, whose logs say so, run p2pfl-node study approve NAME "
-        "--allow-difference"
-    )

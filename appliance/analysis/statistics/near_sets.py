@@ -14,6 +14,8 @@ from appliance.analysis.interface import AnalysisError, Sums
 from appliance.analysis.statistics.sparse_sums import Key, sum_by_key
 from appliance.common.small_counts import MIN_ROWS
 
+WAIT = f"Wait until {MIN_ROWS} persons differ"
+
 _MASK_WORDS = 4
 _WORD_BITS = 32
 _KEY_LENGTH = 3 + _MASK_WORDS
@@ -129,7 +131,24 @@ def _without_allowed(history: History, pairs: list[Pair]) -> Sums[list[Pair]]:
     return [pair for pair, count in zip(pairs, objections.tolist(), strict=True) if count]
 
 
-def name_earlier_study(pair: Pair) -> Sums[str]:
+def report_own_persons(history: History, pair: Pair) -> None:
+    """Tell this site's operator if its permission is among those that a pair lacks."""
+    if pair.own_difference > 0 and not history.allows_difference:
+        history.report()
+
+
+def describe_refusal(history: History, pair: Pair, subject: str, remedy: str) -> Sums[str]:
+    """Return the error for the rows that ``subject`` names, which all members read."""
+    report_own_persons(history, pair)
+    study = yield from _name_earlier_study(pair)
+    return (
+        f"{subject} differ from those of the earlier study {study} by fewer than {MIN_ROWS} persons, whom subtraction "
+        f"would reveal. {remedy}. Or have their sites, whose logs say so, run p2pfl-node study approve NAME "
+        "--allow-difference"
+    )
+
+
+def _name_earlier_study(pair: Pair) -> Sums[str]:
     """Return the name of the study that has summed a pair's earlier set. Only some sites may know it."""
     name = "" if pair.own_record is None else pair.own_record.study
     padded_name = name.encode().ljust(_NAME_BYTES, b"\0")

@@ -57,7 +57,7 @@ def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERS
 
     if version < EARLIER_STUDIES_VERSION:
         return analysis
-    from appliance.analysis.statistics.earlier_studies import check_plugin  # noqa: PLC0415 - as above
+    from appliance.analysis.statistics.plugin_check import check_plugin  # noqa: PLC0415 - as above
 
     return functools.partial(check_plugin, analysis)
 
