@@ -1,7 +1,6 @@
 """The content of survival curves and forest plots, which matplotlib and the console draw."""
 
 import bisect
-import itertools
 import math
 from collections.abc import Sequence
 from typing import Any
@@ -59,12 +58,6 @@ class Curve(Struct, frozen=True):
                 time, *_ = point
                 return format_cell(time, digits=6)
         return ""
-
-    def before_median(self, column: int) -> str:
-        """Return the time of the last point before the ``median`` of a column."""
-        earlier = itertools.takewhile(lambda point: point[column] > 0.5, self.points)
-        time = max((point[0] for point in earlier), default=0.0)
-        return format_cell(time, digits=6)
 
 
 class Survival(Struct, frozen=True):

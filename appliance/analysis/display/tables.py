@@ -36,7 +36,7 @@ from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
 from appliance.analysis.statistics.inference import CONCORDANCES
 from appliance.analysis.statistics.model_tests import PROPORTIONAL_HAZARDS
-from appliance.analysis.statistics.protected_curves import DECIMALS
+from appliance.analysis.statistics.protected_curves import DECIMALS, MEDIANS
 from appliance.analysis.statistics.subgroups import HETEROGENEITY
 
 MAX_ROWS = 200
@@ -114,7 +114,7 @@ def display_table(
         with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
             if table.method in _ESTIMATE_NAMES and columns.issubset(_REGRESSION_COLUMNS | _GROUP_COLUMNS):
                 return _regression(shown, table, rows, overall)
-            if table.method == "survival" and columns.issubset(_SURVIVAL_COLUMNS):
+            if table.method == "survival" and columns.issubset({*_SURVIVAL_COLUMNS, *MEDIANS}):
                 return _survival(shown, table, rows)
             if table.method == "summary" and columns == _SUMMARY_COLUMNS:
                 return _summary(shown, table, rows)
@@ -343,9 +343,13 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
         cells += _curve_cells(chart, curve, percent_decimals)
 
     if is_merged:
-        notes = [_describe_merged_median(curve) for curve in chart.curves if curve.points]
+        starts = [row for row in rows if not row["time"]]
+        pairs = zip(chart.curves, starts, strict=True)
+        notes = [_describe_median(curve, start) for curve, start in pairs if curve.points]
+        if any(survival == ABSENT for _, _, survival, _ in cells):
+            notes.append(f"{ABSENT} marks an estimate that would give a hidden count.")
     else:
-        notes = [_describe_median(curve) for curve in chart.curves]
+        notes = [_describe_median(curve, start=None) for curve in chart.curves]
     omitted = {*_SETTINGS, DECIMALS}
     p = details.get("log_rank_p")
     if isinstance(p, float):
@@ -367,6 +371,9 @@ def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Disp
 def _curve_cells(chart: Survival, curve: Curve, decimals: int) -> list[list[str]]:
     """Return a row with the curve's group, and then a row for each tick that the curve reaches."""
     cells = [[curve.group, "", "", ""]]
+    if chart.is_merged and not curve.points:
+        return [*cells, [_INDENT + "0", curve.at_risk[0], ABSENT, ""]]
+
     for (time, label), at_risk in zip(chart.ticks, curve.at_risk, strict=True):
         point = curve.at(time)
         if point is None:
@@ -384,32 +391,23 @@ def _curve_cells(chart: Survival, curve: Curve, decimals: int) -> list[list[str]
     return cells
 
 
-def _describe_median(curve: Curve) -> str:
+def _describe_median(curve: Curve, start: _Row | None) -> str:
+    """Describe a curve's median. A merged curve has too few points for that, so its ``start`` has the times."""
     if not curve.points:
         return f"No curve: {curve.group}"
 
+    if start is None:
+        median, lower, upper = (curve.median(column) for column in (SURVIVAL, LOWER_BOUND, UPPER_BOUND))
+    else:
+        median, lower, upper = ("" if start[name] is None else format_cell(start[name], digits=6) for name in MEDIANS)
+
     last_time = format_cell(curve.last_time, digits=6)
-    median = curve.median(SURVIVAL) or f"not reached by {last_time}"
-    lower = curve.median(LOWER_BOUND)
-    upper = curve.median(UPPER_BOUND) or f"over {last_time}"
+    median = median or f"not reached by {last_time}"
+    upper = upper or ("not reached" if start else f"over {last_time}")  # a merged curve may end before its median
 
     text = f"Median survival, {curve.group}: {median}"
     if lower:
         text += f" (95 % interval {lower} to {upper})"
-    return text
-
-
-def _describe_merged_median(curve: Curve) -> str:
-    """Describe the merged step that has the median. The interval includes the whole steps that have its bounds."""
-    last_time = format_cell(curve.last_time, digits=6)
-    median = f"not reached by {last_time}"
-    if end := curve.median(SURVIVAL):
-        median = f"between {curve.before_median(SURVIVAL)} and {end}"
-
-    text = f"Median survival, {curve.group}: {median}"
-    if curve.median(LOWER_BOUND):
-        upper = curve.median(UPPER_BOUND) or f"over {last_time}"
-        text += f" (95 % interval {curve.before_median(LOWER_BOUND)} to {upper})"
     return text
 
 

@@ -14,7 +14,8 @@
 - ``likelihoods``, ``newton``: a site's share of a model's likelihood, and its maximization from the totals.
 - ``suppression``: hides small counts in a result.
 - ``publication``: turns a committed result into the shown one. ``hidden_counts`` finds what it hides, and
-  ``protected_summary``, ``protected_models`` and ``protected_curves`` with ``curve_steps`` round or withhold figures.
+  ``protected_summary``, ``protected_models`` and ``protected_curves`` with ``curve_points`` and ``curve_steps`` round
+  or withhold figures.
 - ``disclosure``: tells an approver which totals all members see.
 - ``inference``: intervals and p-values, computed for display.
 

@@ -125,18 +125,23 @@ def round_at_risk(counts: _Integers) -> _Integers:
     return (counts + MIN_ROWS // 2) // MIN_ROWS * MIN_ROWS
 
 
-def choose_ends(counts: CurveCounts, preferred: Sequence[int], ticks: Sequence[int], decimals: int) -> list[int]:
+def find_candidates(counts: CurveCounts, preferred: Sequence[int]) -> list[int]:
+    """Return the steps of the grid at which a merged step may end: the preferred ones, and then those with events."""
+    steps_with_events = np.flatnonzero(counts.events).tolist()
+    steps = dict.fromkeys([*preferred, *steps_with_events])
+    return [step for step in steps if 0 < step < len(counts.events)]
+
+
+def choose_ends(counts: CurveCounts, candidates: Sequence[int], ticks: Sequence[int], decimals: int) -> list[int]:
     """Return the steps of the grid at which the merged steps end, in ascending order.
 
     Args:
-        preferred: the steps to choose first, in this order.
+        candidates: the steps to choose from, the best one first.
         ticks: the steps at which the rounded number at risk is shown.
         decimals: the decimals of the survival and of its standard error.
     """
-    steps_with_events = np.flatnonzero(counts.events).tolist()
-    candidates = [step for step in dict.fromkeys([*preferred, *steps_with_events]) if 0 < step < len(counts.events)]
     ranks = {step: rank for rank, step in enumerate(candidates)}
-    ends = _ends_with_enough_events(counts.events, candidates)
+    ends = ends_with_enough_events(counts.events, candidates)
 
     # Removing an end removes figures, so the steps before it stay protected.
     position = 0
@@ -151,7 +156,7 @@ def choose_ends(counts: CurveCounts, preferred: Sequence[int], ticks: Sequence[i
     return ends
 
 
-def _ends_with_enough_events(events: _Integers, candidates: Sequence[int]) -> list[int]:
+def ends_with_enough_events(events: _Integers, candidates: Sequence[int]) -> list[int]:
     """Accept each candidate in turn that leaves enough events between itself and the accepted ones."""
     cumulative = events.cumsum().tolist()
     min_events = max(MIN_ROWS, int(events.sum()) // _MAX_STEPS)
@@ -252,4 +257,5 @@ def _figures(counts: CurveCounts, ends: list[int], ticks: Sequence[int], decimal
     survival = counts.survival()
     std_error = survival * np.sqrt(counts.greenwood())
     at_risk = round_at_risk(counts.at_risk[list(ticks)])
-    return np.concatenate([survival[ends].round(decimals), std_error[ends].round(decimals), at_risk])
+    median = np.flatnonzero(survival <= 0.5)[:1]
+    return np.concatenate([survival[ends].round(decimals), std_error[ends].round(decimals), at_risk, median])

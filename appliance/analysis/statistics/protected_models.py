@@ -1,6 +1,6 @@
 """Regressions as they are shown.
 
-A model of categories alone is a table of counts in another form. In any logistic or Cox model, a coefficient's variance
+A model of categories alone is a table of counts in another form. In any model of events, a coefficient's variance
 is about one divided by the events of its value, if they are few.
 """
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from appliance.analysis.result import ResultTable
 from appliance.analysis.statistics.hidden_counts import MISSING, HiddenCell, HiddenCounts
-from appliance.analysis.statistics.methods import Cox, Linear, Logistic, Regression, outcome_column
+from appliance.analysis.statistics.methods import Cox, Linear, Regression, outcome_column
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.rounding import decimals_for, round_to, with_note
 from appliance.analysis.statistics.suppression import HIDDEN
@@ -35,8 +35,8 @@ def protect_model(table: ResultTable, analysis: Regression, options: Options, hi
     model = _Model(analysis, options, hidden)
     rows = table.records()
     withheld = model.find_revealing(rows)
-    has_hidden_pair = not isinstance(analysis, Cox) and bool(model.hidden_pairs)
-    if not withheld and not has_hidden_pair and not model.hides_events:
+    has_hidden_count = not isinstance(analysis, Cox) and model.has_hidden_count
+    if not withheld and not has_hidden_count and not model.hides_events:
         return table
 
     # The other terms of a Cox model say nothing about its counts.
@@ -116,6 +116,11 @@ class _Model:
                 if cells := _of_values(hidden.find(column, other)):
                     self.hidden_pairs.setdefault(column, []).extend(cells)
 
+    @property
+    def has_hidden_count(self) -> bool:
+        """Whether the count of a term's value is hidden: in all rows, with another term, or with the outcome."""
+        return bool(self.hidden_pairs) or any(self._with_outcome(column) for column in self._columns)
+
     def find_revealing(self, rows: list[_Row]) -> set[str]:
         """Return the names of the coefficients whose estimate or standard error gives a hidden count."""
         if self.hides_events and self.is_categorical:
@@ -123,14 +128,15 @@ class _Model:
 
         names = set()
         for column in self._columns:
-            cells = _of_values(self._hidden.find(column, self._outcome))
+            cells = self._with_outcome(column)
             if self.is_categorical:
                 cells += self.hidden_pairs.get(column, [])
                 names.update(self._coefficients_of(column, cells))
-            elif isinstance(self._analysis, Cox | Logistic):
+            else:
                 few_events = [cell for cell in cells if self._has_few_events(cell)]
                 candidates = self._coefficients_of(column, few_events)
-                names.update(_imprecise(candidates, rows))
+                names.update(candidates if isinstance(self._analysis, Linear) else _imprecise(candidates, rows))
+            names.update(self._coefficients_of(column, self._from_adjustment(column)))
 
         if names or self.hides_events:
             names.add(_INTERCEPT)
@@ -140,6 +146,28 @@ class _Model:
         """Return the names of the tests that use any of the withheld coefficients."""
         terms = [term for term in self._analysis.terms if withheld.intersection(self._options.coefficients([term]))]
         return {*terms, *withheld}
+
+    def _with_outcome(self, column: str) -> list[HiddenCell]:
+        return _of_values(self._hidden.find(column, self._outcome))
+
+    def _from_adjustment(self, column: str) -> list[HiddenCell]:
+        """Return the hidden counts of a term and an earlier one, if linear models have them both together and apart.
+
+        A crude estimate differs from the adjusted one by the other term's estimate times the difference of its shares.
+        """
+        if not isinstance(self._analysis, Linear):
+            return []
+
+        linear_models = [other for other in self._options.analyses if isinstance(other, Linear)]
+        term_lists = [other.terms for other in linear_models if other.outcome == self._outcome]
+        cells = []
+        for terms in term_lists:
+            earlier_terms = terms[: terms.index(column)] if column in terms else []
+            for earlier in earlier_terms:
+                are_apart = any((column in others) != (earlier in others) for others in term_lists)
+                if are_apart and earlier in self._options:
+                    cells += self._hidden.find(column, earlier)
+        return _of_values(cells)
 
     def _has_few_events(self, cell: HiddenCell) -> bool:
         """Return whether a cell is a small number of events or, in a logistic model, of rows without an event."""

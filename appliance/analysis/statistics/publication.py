@@ -22,7 +22,7 @@ from appliance.analysis.statistics.methods import (
 )
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.statistics.protected_curves import find_rare_events, protect_curves
+from appliance.analysis.statistics.protected_curves import find_rare_events, precedence, protect_curves
 from appliance.analysis.statistics.protected_models import protect_model, protect_subgroups
 from appliance.analysis.statistics.protected_summary import protect_summary, without_divided_columns
 from appliance.analysis.statistics.suppression import HIDDEN
@@ -75,22 +75,31 @@ def protect_tables(tables: Mapping[str, ResultTable], options: Options) -> dict[
     options = replace(options, analyses=[analyses[analysis.name] for analysis in options.analyses])
 
     cells: list[HiddenCell] = []
-    rare_events: list[HiddenCell] = []
     for name, table in valid.items():
         analysis = analyses[name]
         if isinstance(analysis, Count | Summary):
             cells += find_hidden_cells(table, analysis)
         elif isinstance(analysis, Survival):
-            rare_events += find_rare_events(table, analysis, options)
+            cells += find_rare_events(table, analysis, options)
 
     protected = dict(tables)
-    for name, table in valid.items():
+    curves: dict[tuple[object, ...], list[ResultTable]] = {}
+    for name in sorted(valid, key=lambda name: _precedence(valid[name], analyses[name])):
+        table = valid[name]
         analysis = analyses[name]
-        own_cells = [*cells, *_hidden_events(valid, analyses, rows=tables[analysis.name].rows)]
-        if isinstance(analysis, Regression):  # a group without a curve already says nothing about its events
-            own_cells += rare_events
-        protected[name] = _protect_table(name, table, analysis, options, hidden=HiddenCounts(options, own_cells))
+        hidden_events = _hidden_events(valid, analyses, rows=tables[analysis.name].rows)
+        hidden = HiddenCounts(options, [*cells, *hidden_events])
+        if isinstance(analysis, Survival):
+            earlier = curves.setdefault((table.rows, analysis.time, analysis.event), [])
+            protected[name] = protect_curves(table, analysis, options, hidden, earlier)
+            earlier.append(protected[name])
+        else:
+            protected[name] = _protect_table(name, table, analysis, options, hidden)
     return protected
+
+
+def _precedence(table: ResultTable, analysis: Method) -> tuple[bool, ...]:
+    return precedence(table, analysis) if isinstance(analysis, Survival) else ()
 
 
 def _hidden_events(
@@ -106,8 +115,6 @@ def _hidden_events(
 def _protect_table(
     name: str, table: ResultTable, analysis: Method, options: Options, hidden: HiddenCounts
 ) -> ResultTable:
-    if isinstance(analysis, Survival):
-        table = protect_curves(table, analysis, options, hidden)
     if isinstance(analysis, Regression):
         table = protect_model(table, analysis, options, hidden)
         if name == analysis.subgroup_table:

@@ -23,6 +23,7 @@ from appliance.analysis.versions import WITHHOLDING_VERSION
 from appliance.common.small_counts import MIN_ROWS
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
+END_NOTE = f" A curve ends where fewer than {MIN_ROWS} rows are at risk."
 _MAX_TICK_INTERVALS = 6
 _TOLERANCE = 1e-12
 """Keeps a time that is a multiple of the step in its own step: 2.1 / 0.3 is slightly more than 7."""
@@ -139,7 +140,7 @@ def _survival_table(
     event_label = columns.options.labels(analysis.event)[1]
     note = f"Event: {event_label}."
     if at_risk.min() < MIN_ROWS:
-        note += f" A curve ends where fewer than {MIN_ROWS} rows are at risk."
+        note += END_NOTE
 
     details: dict[str, Cell] = {
         "time": analysis.time,

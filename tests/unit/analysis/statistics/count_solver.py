@@ -163,6 +163,10 @@ def read_curve(rows, frame, steps):
     is_merged = rows[0]["censored"] is None
     points = [row for row in rows[1:] if row["survival"]]
     error = max(half_unit(*(row[key] for row in points for key in ("survival", "std_error"))), 1e-8)
+    if median := rows[0].get("median"):
+        program.require(log_survival[int(median)], high=math.log(0.5))
+        program.require(log_survival[int(median) - 1], low=math.log(0.5))
+
     secrets = {}
     first = 1
     for row in rows[1:]:

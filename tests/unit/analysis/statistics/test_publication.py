@@ -1,5 +1,6 @@
 """No count that a result hides follows from its other figures."""
 
+import itertools
 import math
 from types import SimpleNamespace
 
@@ -136,12 +137,51 @@ def test_named_time_has_its_own_estimate_or_none():
     assert printed["56"] == "-"
 
 
-def test_median_of_merged_curve_is_a_range_around_the_true_one():
+def test_merged_curve_keeps_its_median_and_the_interval():
     study = Published(patients(), CURVES | {"step": 1})
-    for curve in study.display("survival").survival.curves:
-        rows = [row for row in study.committed["survival"].records() if row["group"] == curve.group]
-        median = next(row["time"] for row in rows if row["survival"] <= 0.5)
-        assert float(curve.before_median(1)) < median <= float(curve.median(1))
+    committed = display_tables({"survival": with_inference(study.committed["survival"])}, ())[0]
+    assert study.display("survival").notes[:2] == committed.notes[:2]
+    assert all(row["median_lower"] < row["median"] for row in study.shown["survival"].records() if not row["time"])
+
+
+def cumulated_events(table, group):
+    points = [row for row in table.records() if row["group"] == group and row["events"]]
+    return dict(zip([row["time"] for row in points], np.cumsum([row["events"] for row in points]), strict=True))
+
+
+def has_small_step(*curves):
+    """Return whether few events lie between any two times of some curves of the same rows."""
+    events = sorted(count for curve in curves for count in curve.values())
+    return any(0 < later - earlier < 10 for earlier, later in itertools.pairwise([0, *events]))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_curves_of_the_same_rows_can_not_be_subtracted(seed):
+    overall = {key: value for key, value in CURVES.items() if key != "by"} | {"name": "overall"}
+    frame = patients(seed=seed)
+    study = Published(frame, overall, CURVES)
+    assert study.shown["survival"] == Published(frame, CURVES).shown["survival"]
+    total = cumulated_events(study.shown["overall"], "all")
+    groups = [cumulated_events(study.shown["survival"], f"arm={arm}") for arm in (0, 1)]
+    assert len(total) >= 5
+    for own, other in itertools.permutations(groups):
+        assert not has_small_step(own, {time: total[time] - other[time] for time in total if time in other})
+
+    study = Published(frame, overall, overall | {"name": "early", "step": 5, "until": 100})
+    curves = [cumulated_events(study.shown[name], "all") for name in ("overall", "early")]
+    assert len(curves[1]) >= 5
+    assert not has_small_step(*curves)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_small_trial_in_which_almost_all_die_keeps_its_curves(seed):
+    frame = patients(140, seed)
+    frame["dead"] = (frame.index >= 9).astype(int)
+    study = Published(frame, SUMMARY | {"variables": ["dead"]}, CURVES | {"step": 5, "until": 1000})
+    for arm in (0, 1):
+        events = cumulated_events(study.shown["survival"], f"arm={arm}")
+        assert len(events) >= 2
+        assert max(events.values()) > (frame.arm == arm).sum() - 25
 
 
 @pytest.mark.parametrize("others", [[], [SUMMARY]])
@@ -164,10 +204,11 @@ def test_table_whose_curves_are_all_withheld_is_shown():
     assert Published(frame, SUMMARY, CURVES).shown["survival"].records() == []
 
 
-def test_other_groups_curve_does_not_give_its_hidden_events():
+@pytest.mark.parametrize("other", [SUMMARY | {"variables": ["dead"]}, {"method": "summary"}, model("cox")])
+def test_other_groups_curve_does_not_give_its_hidden_events(other):
     frame = with_few(patients(), "dead", 3, arm=1)
     frame["time"] = np.where(frame.dead == 1, frame.time.clip(upper=250), 400)
-    study = Published(frame, SUMMARY | {"variables": ["dead"]}, CURVES)
+    study = Published(frame, other, CURVES)
     shown_events = sum(row["events"] or 0 for row in study.shown["survival"].records())
     assert shown_events <= frame.dead.sum() - 3 - 10
 
@@ -216,6 +257,24 @@ def test_linear_model_does_not_give_hidden_count_of_two_terms():
     means = {(row["variable"], row["group"]): row["mean"] for row in study.shown["summary"].records()}
     assert means["y", "arm=1"] == round(means["y", "arm=1"], 1)
     assert means["x", "arm=1"] != round(means["x", "arm=1"], 6)
+
+
+@pytest.mark.parametrize("method", ["poisson", "linear"])
+def test_model_of_a_number_does_not_give_few_events_of_a_group(method):
+    frame = with_few(patients(), "visits", 8, arm=1)
+    study = Published(frame, SUMMARY, model(method, outcome="visits"))
+    assert not study.shown[method].covariance
+    assert [term for term, estimate in study.estimates(method).items() if estimate is None] == ["intercept", "arm=1"]
+
+
+def test_crude_and_adjusted_linear_models_do_not_give_hidden_count_of_two_terms():
+    frame = with_few(patients(), "dead", 4, arm=1)
+    crude = [model("linear", [term], name=term) for term in ("arm", "dead")]
+    study = Published(frame, SUMMARY, model("linear", ["arm", "dead", "x"]), *crude)
+    assert study.estimates("linear")["dead=1"] is None
+    assert study.estimates("dead")["dead=1"] is None
+    assert study.estimates("linear")["arm=1"] is not None
+    assert study.shown["arm"] == study.committed["arm"]
 
 
 def test_count_table_and_selection_do_not_give_hidden_count():
