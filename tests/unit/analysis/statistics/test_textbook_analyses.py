@@ -58,8 +58,10 @@ def test_pbc_has_the_mayo_model_its_estimates_by_site_and_labelled_files(tmp_pat
     assert_mayo_model(tables, pooled, "abcd")
     curve = pd.DataFrame(tables["survival"]["columns"]).query("group == 'trt=1'").set_index("time")
     treated = pooled[pooled.trt == 1]
-    expected = KaplanMeierFitter().fit(treated.time / 365.25, treated.status == 2).predict([1, 3, 5, 10])
-    assert_allclose(curve.survival[[1, 3, 5, 10]], expected, rtol=2e-3)  # times are rounded to 3.65 days
+    expected = KaplanMeierFitter().fit(treated.time / 365.25, treated.status == 2).predict([3, 5, 10])
+    assert_allclose(curve.survival[[3, 5, 10]], expected, rtol=2e-3)  # times are rounded to 3.65 days
+    assert ((treated.time <= 365.25) & (treated.status == 2)).sum() < 10
+    assert np.isnan(curve.survival[1])
     printed = (tmp_path / "out/summary.printed.csv").read_text(encoding="utf-8-sig").splitlines()
     assert printed[0].startswith('"variable","all","Placebo","D-penicillamine"')
     assert "Years since registration" in (plot := (tmp_path / "out/survival.svg").read_text())
@@ -75,9 +77,13 @@ def test_lung_keeps_all_patients_in_its_curves_beside_an_adjusted_model(tmp_path
     assert_cox(tables["cox"], coded, ["sex", "age", "ecog1", "ecog2", "meal.cal", "wt.loss"])
     assert tables["summary"]["rows"] == tables["survival"]["rows"] == 228
     test = multivariate_logrank_test(rows.time, rows.sex, rows.event)
-    assert tables["survival"]["details"]["log_rank"] == pytest.approx(test.test_statistic, rel=1e-7)
+    assert tables["survival"]["details"]["log_rank"] == float(f"{test.test_statistic:.3g}")
     curve, men = pd.DataFrame(tables["survival"]["columns"]).query("group == 'sex=1'"), rows[rows.sex == 1]
-    assert_allclose(curve.survival, KaplanMeierFitter().fit(men.time, men.event).predict(curve.time), rtol=1e-7)
+    expected = KaplanMeierFitter().fit(men.time, men.event)
+    points = curve.dropna(subset="survival")
+    assert len(points) >= 8
+    assert_allclose(points.survival, expected.predict(points.time).round(3), rtol=1e-7)
+    assert curve["median"].iloc[0] == expected.median_survival_time_
 
 
 def test_birthwt_has_categories_an_interaction_and_a_joint_test(tmp_path):
@@ -87,8 +93,11 @@ def test_birthwt_has_categories_an_interaction_and_a_joint_test(tmp_path):
     )
     race = ["C(race)[T.2]", "C(race)[T.3]"]
     order = ["Intercept", "age", "lwt", *race, "smoke", "I(ptl > 0)[T.True]", "ht", "ui", "lwt:smoke"]
-    assert_fit(tables["logistic"], fit.params[order], fit.bse[order])
-    assert_allclose(tables["logistic"]["covariance"], fit.cov_params().loc[order, order], rtol=1e-6)
+    estimates = pd.DataFrame(tables["logistic"]["columns"], index=order)
+    shown = estimates.dropna(subset="estimate")
+    assert list(estimates.term.drop(shown.index)) == ["intercept", "ht=1"]  # the summary hides the 7 events of ht=1
+    assert_fit({"columns": shown}, fit.params[shown.index], fit.bse[shown.index])
+    assert not tables["logistic"].get("covariance")
     (test,) = tables["logistic"]["tests"]
     assert test["p"] == pytest.approx(fit.wald_test([f"{each} = 0" for each in race], scalar=True).pvalue, rel=1e-7)
 
