@@ -8,8 +8,8 @@
 - ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``, ``model_tests`` and
   ``subgroups``: the methods, which ``plans`` selects.
 - ``withholding``: chooses the subgroups and sites that a table leaves out.
-- ``earlier_studies`` with ``near_sets``, ``sparse_sums``, ``summary_groups`` and ``plugin_check``: the comparison
-  with earlier studies.
+- ``earlier_studies`` with ``near_sets``, ``sparse_sums``, ``complements``, ``summary_groups`` and ``plugin_check``:
+  the comparison with earlier studies.
 - ``site_differences``: the warnings about sites that differ.
 - ``likelihoods``, ``newton``: a site's share of a model's likelihood, and its maximization from the totals.
 - ``suppression``: hides small counts in a result.

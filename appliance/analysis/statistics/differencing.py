@@ -11,11 +11,13 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.analysis.interface import Sums
+from appliance.analysis.interface import Sums, together
 from appliance.analysis.result import ResultTable
 from appliance.analysis.statistics.columns import Columns
 from appliance.common.small_counts import MIN_ROWS
 
+LARGE_PRIME = 2**31 - 1
+"""Elimination modulo this number is exact in int64, and so gives the same result on every machine."""
 _CHUNK_BYTES = 2**11
 _MAX_SWEEPS = 50
 
@@ -140,16 +142,20 @@ def count_overlaps(sets: Sequence[RowSet]) -> Sums[Overlaps]:
 
     last_position = max(row_set.columns.index.max(initial=0) for row_set in sets)
     size = int(last_position) + 1
-    totals = yield [_overlaps(family, size) for family in families]
-
-    grams = {}
-    for family, triangle in zip(families, totals, strict=True):
-        gram = np.empty((len(family), len(family)), np.int64)
-        rows, columns = np.triu_indices(len(family))
-        gram[rows, columns] = triangle
-        gram[columns, rows] = triangle
-        grams[family] = gram
+    parts = {family: count_common_rows((row_set.bits(size) for row_set in family), len(family)) for family in families}
+    grams = yield from together(parts)
     return Overlaps(grams=grams)
+
+
+def count_common_rows(bits: Iterable[NDArray[np.uint8]], count: int) -> Sums[Integers]:
+    """Return the Gram matrix of ``count`` sets over all sites. Each has one packed bit for each of this site's rows."""
+    (triangle,) = yield [_overlaps(np.array(list(bits)))]
+
+    gram = np.empty((count, count), np.int64)
+    rows, columns = np.triu_indices(count)
+    gram[rows, columns] = triangle
+    gram[columns, rows] = triangle
+    return gram
 
 
 def _withhold_dispensable(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
@@ -177,15 +183,14 @@ def _find_conflict(family: Sequence[RowSet], gram: Integers, is_counted: NDArray
     return [family[candidates[index]] for index in combination]
 
 
-def _overlaps(sets: Sequence[RowSet], size: int) -> Integers:
+def _overlaps(bits: NDArray[np.uint8]) -> Integers:
     """Return the number of this site's rows in each pair of sets, as the upper triangle of the Gram matrix."""
-    bits = np.array([row_set.bits(size) for row_set in sets])
-    gram = np.zeros((len(sets), len(sets)), np.int64)
+    gram = np.zeros((len(bits), len(bits)), np.int64)
     for start in range(0, bits.shape[1], _CHUNK_BYTES):
         packed = bits[:, start : start + _CHUNK_BYTES]
         chunk = np.unpackbits(packed, axis=1).astype(np.float32)
         gram += (chunk @ chunk.T).astype(np.int64)
-    return gram[np.triu_indices(len(sets))]
+    return gram[np.triu_indices(len(bits))]
 
 
 def find_short_combination(gram: Integers) -> list[int]:

@@ -11,7 +11,7 @@ The first fails the study, and the others an entry, a group or a mean.
 A study is recorded only once it has passed all three, so one that has failed for too few rows can be corrected.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -19,6 +19,7 @@ import numpy as np
 from appliance.analysis.history import History, SummedRows
 from appliance.analysis.interface import AnalysisError, Sums, together
 from appliance.analysis.statistics.columns import Columns
+from appliance.analysis.statistics.complements import find_complements
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import INDISPENSABLE, RowSet
 from appliance.analysis.statistics.methods import (
@@ -48,10 +49,7 @@ Withheld = dict[str, dict[str, str]]
 """For each table, the groups that it must withhold, with the reasons."""
 
 _SAME_ROWS = f"{WAIT}, or select the same rows"
-_SAME_COMPLETE_ROWS = (
-    "Missing values leave rows out, so drop the term that a few rows lack, list the earlier columns in require, or "
-    f"leave out {MIN_ROWS} more persons with where"
-)
+_SAME_COMPLETE_ROWS = f"{WAIT}. If a few rows lack a term, drop it, or leave out {MIN_ROWS} more persons with where"
 
 
 class EarlierStudies:
@@ -112,15 +110,25 @@ class EarlierStudies:
 
         all_groups = [rows for groups in groups_by_table.values() for rows in groups.values()]
         comparison = yield from self._compare([*selections.values(), *all_groups])
+        partitions = [list(groups.values()) for groups in groups_by_table.values()]
+        complements = yield from find_complements(comparison, partitions)
+
         near = {name: comparison.near[rows] for name, rows in selections.items() if rows in comparison.near}
         yield from self._refuse_entries(near, "its rows", _SAME_ROWS)
+        for analysis in self._entries:
+            if selections.get(analysis.name) in complements:
+                self._fail(analysis, NEAR_COMPLEMENT)
 
-        self._entries = [analysis for analysis in self._entries if analysis.name not in near]
+        self._entries = [analysis for analysis in self._entries if analysis.name not in self.errors]
         for analysis in self._entries:
             if analysis.name in selections:
                 self._keep(comparison, [selections[analysis.name]])
             for table in table_names(analysis):
-                self._withhold_groups(table, groups_by_table.get(table, {}), comparison)
+                self._withhold_groups(table, groups_by_table.get(table, {}), comparison, complements)
+
+        # A later study of only such a set would leave the near sets as the rest, so it is near as well.
+        for rows, hidden_persons in complements.items():
+            self._new_sets[replace(rows, own_hidden_persons=hidden_persons)] = comparison.persons[rows]
 
         self._entries = [self._without_empty_grouping(analysis) for analysis in self._entries]
         return self._entries
@@ -153,7 +161,7 @@ class EarlierStudies:
             else:
                 near[entry_of[row_set]] = pair
 
-        yield from self._refuse_entries(near, "its complete rows", _SAME_COMPLETE_ROWS)
+        yield from self._refuse_entries(near, "its complete rows or their values", _SAME_COMPLETE_ROWS)
         for name in near:
             for row_set in sets[name]:
                 row_set.is_withheld = True
@@ -171,24 +179,25 @@ class EarlierStudies:
         refusals = yield from together(parts)
         for analysis in self._entries:
             if analysis.name in refusals:
-                self.errors |= dict.fromkeys(table_names(analysis), f"not computed; see {analysis.name}")
-                self.errors[analysis.name] = refusals[analysis.name]
+                self._fail(analysis, refusals[analysis.name])
 
-    def _withhold_groups(self, table: str, groups: Mapping[str, SummedRows], comparison: Comparison) -> None:
-        """Withhold a table's groups that are near earlier ones, and keep the others for the record."""
-        near = {label: comparison.near[rows] for label, rows in groups.items() if rows in comparison.near}
-        reasons = dict.fromkeys(near, NEAR_EARLIER)
-        for pair in near.values():
-            report_own_persons(self._history, pair)
+    def _fail(self, analysis: Method, error: str) -> None:
+        self.errors |= dict.fromkeys(table_names(analysis), f"not computed; see {analysis.name}")
+        self.errors[analysis.name] = error
 
-        if complement := _choose_complement(groups, near, comparison):
-            reasons[complement] = NEAR_COMPLEMENT
-            # A later study of only this group would leave the near groups as the rest, so it is near as well.
-            rows = groups[complement]
-            hidden_persons = sum(pair.own_difference for pair in near.values())
-            self._new_sets[replace(rows, own_hidden_persons=hidden_persons)] = comparison.persons[rows]
-
-        self._keep(comparison, [rows for label, rows in groups.items() if label not in reasons])
+    def _withhold_groups(
+        self, table: str, groups: Mapping[str, SummedRows], comparison: Comparison, complements: Collection[SummedRows]
+    ) -> None:
+        """Withhold a table's near groups and their complements, and keep the others for the record."""
+        reasons = {}
+        for label, rows in groups.items():
+            if pair := comparison.near.get(rows):
+                report_own_persons(self._history, pair)
+                reasons[label] = NEAR_EARLIER
+            elif rows in complements:
+                reasons[label] = NEAR_COMPLEMENT
+            else:
+                self._keep(comparison, [rows])
         if reasons:
             self.withheld[table] = reasons
 
@@ -286,22 +295,6 @@ def _list_groups(
     if isinstance(analysis, Regression) and analysis.site_estimates:
         for site in sites:
             yield analysis.site_table, site, rows.subset(np.full(len(rows), site == own_site))
-
-
-def _choose_complement(groups: Mapping[str, SummedRows], near: Mapping[str, Pair], comparison: Comparison) -> str:
-    """Return the group that must be withheld with the near groups of its table; empty if there is none.
-
-    All rows minus the shown groups are the withheld groups. So these too must differ in enough persons together.
-    """
-    if not near or sum(pair.difference for pair in near.values()) >= MIN_ROWS:
-        return ""
-
-    changed = {}
-    for label, rows in groups.items():
-        persons = comparison.persons[rows]
-        if label not in near and rows not in comparison.repeated and persons >= MIN_ROWS:
-            changed[label] = persons
-    return min(changed, key=changed.__getitem__, default="")
 
 
 def _withhold_means(near: RowSet, row_sets: Iterable[RowSet]) -> None:

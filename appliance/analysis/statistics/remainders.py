@@ -13,13 +13,19 @@ import numpy as np
 
 from appliance.analysis.interface import Sums
 from appliance.analysis.statistics.columns import Columns
-from appliance.analysis.statistics.differencing import GROUP_MEAN, Plan, RowSet, count_overlaps, rank_modulo
+from appliance.analysis.statistics.differencing import (
+    GROUP_MEAN,
+    LARGE_PRIME,
+    Plan,
+    RowSet,
+    count_overlaps,
+    rank_modulo,
+)
 from appliance.analysis.statistics.methods import Count, Method, Summary, Survival
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.withholding import COMPLEMENT, GroupedPlan, divided_reason
 
 _FAMILIES = ("remainder",)
-_PRIME = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +112,7 @@ def _find_division(by: str | None, tables: Sequence[PlannedTable]) -> Sums[str]:
 
     def rank(*sets: RowSet) -> int:
         indices = [positions[row_set] for row_set in sets]
-        return rank_modulo(gram[np.ix_(indices, indices)], _PRIME)
+        return rank_modulo(gram[np.ix_(indices, indices)], LARGE_PRIME)
 
     def is_divided_up_to(last: int) -> bool:
         first_known = known[: last + 1]

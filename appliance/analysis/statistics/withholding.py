@@ -17,10 +17,10 @@ TOO_FEW_ROWS = "too few rows"
 TOO_FEW_FOR_MODEL = "too few rows or events, in all or with some value of a term"
 COMPLEMENT = "withheld, so that subtraction does not reveal a small group"
 CONFLICT = f"withheld, because its sums would differ from others by fewer than {MIN_ROWS} rows"
-NEAR_COMPLEMENT = "withheld, so that subtraction does not reveal the few persons in which another group differs"
+NEAR_COMPLEMENT = "withheld, so that subtraction does not reveal the few persons in which other rows differ"
 NEAR_EARLIER = (
-    f"withheld until it differs from an earlier study's by {MIN_ROWS} persons, or their sites allow it with study "
-    "approve --allow-difference"
+    f"withheld, because it differs from an earlier study's by fewer than {MIN_ROWS} persons. Their sites can allow "
+    "that with study approve --allow-difference"
 )
 
 

@@ -20,6 +20,8 @@ from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, ana
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")]
 FAMILIES = {"logistic": sm.families.Binomial(), "poisson": sm.families.Poisson()}
 PATIENTS = patients()
+COMPARISONS = 3
+"""The sums that compare a first study with earlier ones."""
 
 
 def design_of(frame, terms, categories):
@@ -63,7 +65,7 @@ def assert_equals_pooled(frame, analysis, numbers, categories):
     assert_allclose(table.p, p, rtol=1e-5, atol=1e-200)
     assert outcome.tables[method].details.get("log_likelihood", likelihood) == pytest.approx(likelihood, rel=1e-6)
     assert outcome.tables[method].rows == len(frame)
-    assert len(outcome.transcript.sums) <= 13
+    assert len(outcome.transcript.sums) <= 13 + COMPARISONS
 
 
 @pytest.mark.parametrize("by_site", [False, True])
@@ -291,4 +293,4 @@ def test_replay_with_other_cpu_kernels_gives_the_same_bytes():
         command, input=transcript.encode(), env=os.environ | kernels, capture_output=True, check=True
     )
     assert replay.stdout == transcript.result
-    assert len(transcript.sums) <= 12
+    assert len(transcript.sums) <= 12 + COMPARISONS

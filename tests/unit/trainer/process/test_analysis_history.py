@@ -287,6 +287,21 @@ def test_group_that_was_withheld_to_protect_another_is_refused_alone_until_their
     assert not sites.run(SUMMARY, where={"stage": ["I"]})
 
 
+@pytest.mark.parametrize("first", [SUMMARY, BY_STAGE])
+def test_entries_from_which_a_near_one_would_follow_are_withheld_too(sites, first):
+    parts = [SUMMARY | {"name": stage, "where": {"stage": [stage]}} for stage in ("I", "II", "III")]
+    other_columns = SUMMARY | {"name": "other", "where": {"stage": ["I"]}, "variables": ["dead"]}
+    study = [entry | {"variables": ["age"]} for entry in (first, *parts)]
+    assert not sites.run(*study)
+    sites.add(1, stage="II")
+    sites.add(20, stage="I")
+
+    for _ in range(2):
+        assert sites.is_refused(*study, other_columns)
+        assert {name for name, table in sites.tables.items() if table.error} == {"I", "II"}
+        assert not sites.means("age").keys() & {"stage=I", "stage=II"}
+
+
 @pytest.mark.parametrize("near", [{"where": {"stage": ["II"]}}, {"terms": ["age", "bmi"], "by": "stage"}])
 def test_entry_that_differs_by_few_in_a_new_export_fails_alone(sites, near):
     study = (SUMMARY, MODEL | near, COX)
