@@ -147,9 +147,11 @@ class Approvals:
         self._write(path, f"{study.name}, allowed by {allowed_by} as {secrets.token_hex(8)}", note="")
 
     def read_allowed_difference(self, study: Study) -> str:
-        """Return a text that identifies the latest ``allow_difference``; empty if there is none. Raises StateError."""
-        content = read_if_exists(self._path(study.digest).with_suffix(_DIFFERENCE_SUFFIX))
-        return (content or b"").decode(errors="replace")
+        """Return a text that identifies the latest ``allow_difference``; empty if this user can read none."""
+        try:
+            return self._path(study.digest).with_suffix(_DIFFERENCE_SUFFIX).read_text(errors="replace")
+        except OSError:
+            return ""
 
     def add_variants(self, approval: VariantApproval) -> None:
         """Extend a study's approval to its variants. Raises OperatorError."""

@@ -25,6 +25,7 @@ from appliance.protocol.operator_requests import ReportData, SetApproval, SetStu
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.system.checksummed import Absent
+from appliance.task_types.registry import task_type
 
 FORMAT = "p2pfl-node evidence 1"
 CHUNK_BYTES = 2**18
@@ -148,7 +149,7 @@ def _analysis_fields(request: ExportRequest) -> Json:
 
 def _is_shown_as_signed(result: bytes, study: Study) -> bool:
     """Return whether a signed result has no figure from which a hidden count follows."""
-    if study.task.name != "statistics":
+    if not task_type(study.task).declares_totals:  # a plug-in protects its own tables
         return True
     try:
         return protect_result(result, study.task).is_exact

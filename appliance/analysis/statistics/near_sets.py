@@ -143,8 +143,8 @@ def describe_refusal(history: History, pair: Pair, subject: str, remedy: str) ->
     study = yield from _name_earlier_study(pair)
     return (
         f"{subject} differ from those of the earlier study {study} by fewer than {MIN_ROWS} persons, whom subtraction "
-        f"would reveal. {remedy}. Or have their sites, whose logs say so, run study approve --allow-difference, and "
-        "start this study again"
+        f"would reveal. {remedy}. Or have their sites, whose trainers have logged a warning, run study approve "
+        "--allow-difference, and start this study again"
     )
 
 

@@ -38,9 +38,9 @@ class ShownResult(NamedTuple):
 
 
 def protect_result(content: bytes, task: TaskSettings) -> ShownResult:
-    """Return a committed result as it may be shown. A plug-in protects its own tables. Raises OperatorError."""
+    """Return a committed result of the built-in analysis as it may be shown. Raises OperatorError."""
     tables = decode_tables(content)
-    if task.name != "statistics" or not tables:
+    if not tables:
         return ShownResult(tables, is_exact=True)
 
     tables = without_salt(tables)

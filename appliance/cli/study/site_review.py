@@ -8,6 +8,7 @@ from appliance.cli.shared.job_terminal import run_job
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.reload import data_digest
+from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import config_for_study, describe_exemption, find_budget
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.trainer_directory import can_read_trainer_dir
@@ -73,6 +74,8 @@ def review_site(
     unusual = [found.repeated_persons]
     if study_config != config:
         unusual.append(describe_exemption(study, config.data))
+    if Approvals.of_node(file, config.studies).read_allowed_difference(study):
+        unusual.append("This site has allowed one run to differ from earlier analyses in a few of its persons.")
     if found.budget_shortage and details.view.state != "finished":
         missing.append(found.budget_shortage)
 

@@ -5,15 +5,16 @@ from collections.abc import Iterable
 
 import msgspec
 
-from appliance.analysis.result import ResultTable, encode_tables
+from appliance.analysis.result import ResultTable, decode_tables, encode_tables
 from appliance.analysis.result_view import ResultView
 from appliance.analysis.statistics.inference import with_inference
-from appliance.analysis.statistics.publication import protect_result
+from appliance.analysis.statistics.publication import ShownResult, protect_result
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, compute_digest
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.sdk.views.studies import StudyView
+from appliance.task_types.registry import task_type
 
 # Have msgspec prepare the type at import. Worker threads must not be the first to use it; see ``result_view``.
 msgspec.msgpack.Decoder(Transcript)
@@ -40,7 +41,10 @@ def require_result(study: StudyView) -> None:
 
 def build_result(study: Study, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
     """Return the view of a committed result (``Transcript.result``). Raises OperatorError if it can't be read."""
-    shown = protect_result(content, study.task)
+    if task_type(study.task).declares_totals:
+        shown = protect_result(content, study.task)
+    else:  # a plug-in protects its own tables
+        shown = ShownResult(decode_tables(content), is_exact=True)
     tables = {name: add_inference(table) for name, table in shown.tables.items()}
     # The digest of a result from before version 5 has no salt, so it would confirm a guess of a hidden count.
     digest = compute_digest(content if shown.is_exact else encode_tables(shown.tables))

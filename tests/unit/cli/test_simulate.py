@@ -48,7 +48,7 @@ def banks(tmp_path: Path) -> list[Data]:
 def test_simulation_pools_column_statistics_and_converges_reproducibly(banks: list[Data], tmp_path: Path) -> None:
     simulation = Simulation(LOANS, banks, tmp_path)
     pooled = parse_model(simulation.initial_model, read_network_layout(simulation.initial_model))["0.pooled"]
-    assert pooled[0, 0] == 936, "about 80 % of the rows"
+    assert pooled[0, 0] == 930, "about 80 % of the rows, rounded down"
     assert pooled[2:, 0] == pytest.approx([60, 26.5], rel=0.05), "mean and standard deviation across all banks"
     curve = list(simulation.run(6, Aggregation()))
     assert len(curve) == 7

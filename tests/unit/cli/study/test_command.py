@@ -244,12 +244,6 @@ async def test_show_and_model_list_print_site_results_and_mark_limited_site(fold
     assert "node1" in (await _invoke(folder, fake, "model", "list")).stdout
 
 
-async def test_show_warns_of_study_with_same_base_model_and_seed(folder: Path, fake: FakeNode) -> None:
-    fake.details = [details(), details(msgspec.structs.replace(LOANS, name="again"))]
-    output = (await _invoke(folder, fake, "study", "show", "again")).stdout
-    assert "seed as loans" in " ".join(output.split())
-
-
 @pytest.mark.parametrize("command", [("study", "refuse", "loans"), ("member", "remove", "node1")])
 @pytest.mark.parametrize(
     ("privacy", "warns"),

@@ -229,6 +229,7 @@ OTHER_SITES = cohort(3, base=DIGESTS[1], members=ALL[1:])
 SAME_SITES, WITHOUT_C = replace(OTHER_SITES, members=ALL[:3]), replace(OTHER_SITES, members=("a", "b", "d"))
 AFTER_SUM_OF_ALL = [*STARTED, model(1), masked(cohort(2, members=ALL)), rollback(2, 1, because="too few")]
 REFUSAL = signed("c", SetApproval("s", SECAGG_STUDY.digest, False))
+AGREEMENT = signed("c", SetApproval("s", SECAGG_STUDY.digest, False, allows_repeat=True))
 SKIPPED = replace(FINAL, updates=0, judged=None)
 
 VALIDATED_STUDY = replace(SECAGG_STUDY, rounds=Rounds(last=9, validation_only=("d",)))
@@ -323,6 +324,18 @@ def starting(members):
 UNKNOWN_ORIGINAL = Original(study="original", digest=DIGESTS[0])
 FALSE_VARIANT = StartStudy(SECAGG_STUDY, InitialModel(DIGESTS[0]), ALL, variant_of=UNKNOWN_ORIGINAL)
 VARIANTS_APPROVAL = SetApproval("s", NAMED.digest, True, variants=2)
+
+
+def sealed_after_sum(expected, initial):
+    """Return the case of the first entry of a sealed study at three of the four sites that have summed before."""
+    study = Study("t", rounds=Rounds(last=9), privacy=Privacy("sealed", sites=ALL[:3]))
+    approvals = [signed(node, SetApproval("t", study.digest, True)) for node in "bc"]
+    stop = signed("a", SetStudyState("s", "stop", digest=SECAGG_STUDY.digest))
+    before = [*AFTER_SUM_OF_ALL, stop, signed("a", StartStudy(study, InitialModel(initial))), *approvals]
+    return case(
+        expected, model(0, study="t", round=3, digest=initial, members=3, study_digest=study.digest), before=before
+    )
+
 
 CASES = {
     # Variants
@@ -646,8 +659,13 @@ CASES = {
     "second sum of other sites": case(INVALID, masked(OTHER_SITES), before=AFTER_ABANDONED_SUM, cohort=OTHER_SITES),
     "second sum without a silent site": case(INVALID, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C),
     "second sum without a site that refused": case(
-        VALID, REFUSAL, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C
+        INVALID, REFUSAL, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C
     ),
+    "second sum without a site that agreed": case(
+        VALID, AGREEMENT, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C
+    ),
+    "sealed study without one site of an earlier sum": sealed_after_sum(INVALID, DIGESTS[1]),
+    "sealed study without that site, on another model": sealed_after_sum(VALID, DIGESTS[5]),
     "final evaluation skipped at the deadline": case(VALID, SKIPPED, before=LAST, waited_s=600.0),
     "final evaluation skipped before the deadline": case(UNVERIFIED, SKIPPED, before=LAST),
     "sum that hides its encoding": case(

@@ -88,7 +88,8 @@ class Consortium:
             rows.history.save()
         assert recompute(analysis, task.options, self.transcript) == self.transcript.result
         self.tables = decode_tables(self.transcript.result)
-        assert protect_result(self.transcript.result, task).tables.keys() == self.tables.keys()
+        if task.name == "statistics":
+            assert protect_result(self.transcript.result, task).tables.keys() == self.tables.keys()
         return error
 
     def is_refused(self, *analyses, **more):
