@@ -108,3 +108,17 @@ def test_permission_error_suggests_sudo(approvals: Approvals, tmp_path: Path, mo
     for change in (functools.partial(approvals.add, approved_by="alice"), approvals.remove):
         with pytest.raises(OperatorError, match=r"Permission denied.*root.*sudo"):
             change(STUDY)
+
+
+@pytest.mark.parametrize("revoke", [lambda each: each.remove(STUDY), lambda each: each.remove_named(STUDY.name)])
+def test_each_allowed_difference_is_new_and_ends_with_the_approval(approvals: Approvals, revoke) -> None:
+    approvals.add(STUDY, "alice")
+    permissions = [approvals.read_allowed_difference(STUDY)]
+    for _ in range(2):
+        approvals.allow_difference(STUDY, "alice")
+        permissions.append(approvals.read_allowed_difference(STUDY))
+    assert not permissions[0]
+    assert len(set(permissions)) == 3
+
+    revoke(approvals)
+    assert not approvals.read_allowed_difference(STUDY)
