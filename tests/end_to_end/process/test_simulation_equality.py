@@ -3,7 +3,9 @@
 The case of a Flower app is in ``tests/end_to_end/flower/test_studies.py``.
 """
 
+import base64
 import contextlib
+import json
 import os
 import re
 import tomllib
@@ -56,6 +58,7 @@ SEALED = {"exchange": "sealed"}
 SHARED = {"exchange": "sum", "site_metrics": "shared"}
 TRUSTED = {"trusted_sites": True}
 NO_DELAY = {"window_s": 0.0}
+WITHOUT_NODE1 = ("validating", "two-sites")
 
 
 def table_task(**options):
@@ -114,6 +117,8 @@ def start(cluster, name, **settings):
 
 def compare(cluster, name, **settings):
     start(cluster, name, **settings)
+    if name in WITHOUT_NODE1:  # earlier studies of this cluster may have summed the same columns with node1
+        cluster.run("study", "approve", name, node="node1")
     return assert_simulation_equals_cluster(cluster, name)
 
 
@@ -179,8 +184,8 @@ def test_analysis(cluster):
     cluster.wait_state("analysis", "finished")
 
     # Only the comparison with earlier studies, which has no float, and the secret salt are missing in a simulation.
-    api = cluster["node0"].api
-    committed = Transcript.decode(api.model(api.lineage("analysis")[-1]))
+    evidence = json.loads(b"".join(cluster["node0"].api.evidence_chunks("analysis", totals=True)))
+    committed = Transcript.decode(base64.b64decode(evidence["totals"]))
     assert [totals.floats for totals in transcripts[0].sums] == [totals.floats for totals in committed.sums]
     tables = decode_tables(committed.result)
     for table in tables.values():
