@@ -355,8 +355,11 @@ def _validate_data(config: Config, reject: _Reject) -> None:
 def _validate_id(name: DataName, data: Data, reject: _Reject) -> None:
     if data.id is True or data.id == "":
         reject(f"data.{name}.id", "must be the column that identifies a person, or false if there is none")
-    if data.id and data.source != "table" and not data.labels:
-        reject(f"data.{name}.id", "names a column, so it needs a table, or images with labels")
+    has_columns = data.source == "table" or data.labels or data.privacy_unit == "index"
+    if data.id and not has_columns:
+        reject(f"data.{name}.id", 'names a column, so it needs a table, images with labels, or privacy_unit = "index"')
+    if data.id and data.privacy_unit and data.privacy_unit != "index":
+        reject(f"data.{name}.privacy_unit", "has no effect, because id makes each person a unit; remove it")
 
 
 def _validate_labels(name: DataName, data: Data, reject: _Reject) -> None:

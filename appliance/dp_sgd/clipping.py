@@ -1,5 +1,6 @@
 """Per-sample gradient clipping."""
 
+import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -8,6 +9,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
+from appliance.common.errors import OperatorError
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.dp_sgd.slots import Chunk, draw_chunks
 from appliance.dp_sgd.vectorized import (
@@ -42,7 +44,7 @@ class _Group:
 
 
 class SampleClipper:
-    """Clips each sample's gradient to an L2 norm of at most 1. Each starts from the same state of the model.
+    """Clips each privacy unit's gradient to an L2 norm of at most 1. Each sample starts from the same model state.
 
     A sample that fails contributes nothing. An error would tell the other sites that it exists and was drawn.
 
@@ -76,6 +78,7 @@ class SampleClipper:
         self._raise_errors = raise_errors
         self._rng = rng or SecureRandom()
         self.parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        require_one_device(model)
         self.with_gradient: set[int] = set()
         self.omitted = 0
         self.first_error: Exception | None = None
@@ -88,19 +91,32 @@ class SampleClipper:
     def clip_and_sum_samples(self, samples: Iterable[Sample | None]) -> tuple[list[Tensor], Tensor]:
         """Return the float32 sum of clipped gradients for each parameter, and the loss of each summed sample.
 
-        None stands for an unreadable sample.
+        Each sample is a unit of its own. None stands for an unreadable sample.
         """
-        totals = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in self.parameters]
+        return self.clip_and_sum_units([sample] for sample in samples)
+
+    def clip_and_sum_units(
+        self, units: Iterable[Iterable[Sample | None]], *, weight: float = 1.0
+    ) -> tuple[list[Tensor], Tensor]:
+        """Return the float32 sum of the units' clipped gradients, and the mean loss of each unit that has contributed.
+
+        A unit's gradient is the sum of its samples' clipped gradients, times ``weight``, which is public and at most 1.
+        A mean would give a sample less weight if its unit has many, which may depend on the label.
+        """
+        totals = self._zeros()
         losses: list[Tensor] = []
         self._snapshot.save()
 
         # Probed again in each step: a kept result would depend on the step in which a signature was first drawn.
         groups: dict[Hashable, _Group | None] = {}
-        for sample in samples:
-            if sample is None:
-                self._omit()
+        for unit in units:
+            samples = self._readable(unit)
+            first_two = list(itertools.islice(samples, 2))
+            if len(first_two) != 1:
+                losses += self._add_unit(totals, itertools.chain(first_two, samples), MAX_GRAD_NORM / weight)
                 continue
 
+            (sample,) = first_two
             group = self._find_group(groups, sample)
             if group is None:
                 losses += self._add_sample(totals, sample)
@@ -111,9 +127,36 @@ class SampleClipper:
             if group is not None:
                 losses += self._add_group(totals, group)
 
+        for total in totals:
+            total.mul_(weight)
         if not losses:
             return totals, torch.zeros(0)
         return totals, torch.stack(losses)
+
+    def _zeros(self) -> list[Tensor]:
+        return [torch.zeros_like(parameter, dtype=torch.float32) for parameter in self.parameters]
+
+    def _readable(self, samples: Iterable[Sample | None]) -> Iterator[Sample]:
+        for sample in samples:
+            if sample is None:
+                self._omit()
+            else:
+                yield sample
+
+    def _add_unit(self, totals: list[Tensor], samples: Iterable[Sample], max_norm: float) -> list[Tensor]:
+        """Add the clipped sum of a unit's gradients to ``totals``. Return its mean loss, or nothing if it has none."""
+        sums = self._zeros()
+        losses: list[Tensor] = []
+        for sample in samples:
+            losses += self._add_sample(sums, sample)
+        if not losses:
+            return []
+
+        norm = l2_norm(torch.stack([l2_norm(each) for each in sums])).item()
+        factor = max_norm / max(norm, max_norm)
+        for total, unit_sum in zip(totals, sums, strict=True):
+            total.add_(unit_sum, alpha=factor)
+        return [torch.stack(losses).mean()]
 
     def _find_group(self, groups: dict[Hashable, _Group | None], sample: Sample) -> _Group | None:
         """Return the group for a sample's signature, or None if such samples run alone."""
@@ -218,6 +261,16 @@ class SampleClipper:
         self.omitted += 1
         if self.first_error is None:
             self.first_error = error
+
+
+def require_one_device(model: nn.Module) -> None:
+    """Raise OperatorError if the trainable parameters are on several devices, where every sample would fail."""
+    devices = {str(parameter.device) for parameter in model.parameters() if parameter.requires_grad}
+    if len(devices) > 1:
+        raise OperatorError(
+            f"private training can't use trainable parameters on several devices ({', '.join(sorted(devices))})",
+            remedy="put the model on one device, without device_map",
+        )
 
 
 def compute_chunks(

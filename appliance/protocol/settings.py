@@ -457,6 +457,9 @@ class TaskSettings(Section, frozen=True):
         return self.is_built_in and re.fullmatch(pattern, fingerprint) is not None
 
 
+ScriptUnit = Literal["row", "file", "subdirectory", "index"]
+
+
 class Data(Section, frozen=True):
     """This site's source for a named dataset.
 
@@ -487,7 +490,10 @@ class Data(Section, frozen=True):
         python: the interpreter of the studies on this dataset. It takes precedence over ``trainer.python``.
         environment: environment variables for the code of those studies. The values may be secrets.
         links: symbolic links in that code's working directory, from a relative name to its target.
-        id: the column of the table or of ``labels`` that identifies the person in every export; false if there is none.
+        id: the column of the table or of ``labels``, or the array, that identifies the person in every export; false
+            if there is none. A private study then protects each person.
+        privacy_unit: what a private script protects if no ``id`` names persons: each ``row`` of a table, each ``file``
+            or ``subdirectory`` of a directory, or each ``index`` along the first axis of arrays.
     """
 
     source: SourceName = "digits"
@@ -513,6 +519,7 @@ class Data(Section, frozen=True):
     links: dict[str, Path] | UnsetType = UNSET
     id: str | bool | UnsetType = UNSET
     encoding: str | UnsetType = UNSET
+    privacy_unit: ScriptUnit | UnsetType = UNSET
 
     @property
     def paths(self) -> list[Path]:
@@ -614,7 +621,7 @@ class Privacy(Section, frozen=True):
             may be the leader, and may equivocate.
         lying: an obsolete count of Byzantine members, ignored because ``colluding`` covers them. It occurs in studies
             stored by earlier releases.
-        epsilon: the differential privacy budget per row for all models of the study; None disables it.
+        epsilon: the differential privacy budget of each privacy unit, for all models of the study; None disables it.
         delta: the delta of (epsilon, delta)-differential privacy.
         site_metrics: with ``sum``, ``shared`` publishes each site's row count, validation metrics and update norm to
             the members, by name. That permits exact weights, norm limits and a vote on the best model.

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.metric_noise import QUERIES_FRACTION, SIZES_FRACTION, evaluation_fraction
+from appliance.protocol.privacy_unit import PrivacyUnit
 from appliance.protocol.study import Study
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
         steps: the number of DP-SGD steps per round. A round of trees is one step with a sampling rate of 1.
         rate: the Poisson sampling rate.
         noise: the noise multiplier of DP-SGD.
+        unit: what the guarantee protects, and what ``rows`` and ``cases`` count. Releases before 0.9 stored none.
     """
 
     delta: float
@@ -50,6 +52,7 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
     steps: int
     rate: float
     noise: float
+    unit: PrivacyUnit = "row"
 
     @property
     def evaluation_fraction(self) -> float:

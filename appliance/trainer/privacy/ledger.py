@@ -20,6 +20,7 @@ from appliance.common.ids import DataName, Digest, Round
 from appliance.consent.privacy_limit import LIMIT_DELTA, Budget, find_budget
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import SIZES_FRACTION
+from appliance.protocol.privacy_unit import PrivacyUnit
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import RecordedStudy
@@ -300,6 +301,16 @@ def _is_nonzero(spent: PrivacySpent) -> bool:
     return spent.rounds > 0 or spent.shares > _MIN_FRACTION
 
 
+def _require_unit(study: Study, recorded: PrivacyUnit, *, declared: PrivacyUnit) -> None:
+    """Raise PrivacyError if the dataset no longer gives the units for which the study's budget is planned."""
+    has_rows = recorded == "row" and not study.is_private_script
+    if declared != recorded and not has_rows:
+        raise PrivacyError(
+            f"the study {study.name} protects each {recorded} here, but node.toml now declares each {declared}",
+            remedy=f"restore id and privacy_unit under [data.{study.task.data}], or start another study",
+        )
+
+
 class PrivacyAccount:
     """Charges one study's releases to a ledger.
 
@@ -315,10 +326,13 @@ class PrivacyAccount:
         train_size: int,
         validation_size: int,
         rng: SecureRandom = SecureRandom(),  # noqa: B008 - has no state
+        *,
+        unit: PrivacyUnit = "row",
     ) -> None:
-        """Open the account. A new account first pays for the noisy sizes of the training and validation sets.
+        """Open the account. A new account first pays for the noisy numbers of training and validation units.
 
-        Raises PrivacyError if the data set's limit is already reached, and StateError.
+        An account keeps its unit, so a task that has begun by row continues by row: use ``plan.unit``.
+        Raises PrivacyError if the data set's limit is already reached or the unit has changed, and StateError.
         """
         self.rng = rng
         self._ledger = ledger
@@ -329,11 +343,12 @@ class PrivacyAccount:
             ledger.require_current(study)
             entry = ledger.get(study.digest)
             if entry is None:
-                entry = self._new_entry(train_size, validation_size)
+                entry = self._new_entry(train_size, validation_size, unit)
                 if violation := ledger.limit_violation(study.digest, entry):
                     raise PrivacyError(violation)
                 ledger.put(study.digest, entry)
 
+        _require_unit(study, entry.spent.plan.unit, declared=unit)
         self._entry = entry
         self.plan: PrivacyPlan = entry.spent.plan
 
@@ -344,7 +359,7 @@ class PrivacyAccount:
             self._entry = self._ledger.get(self._study.digest) or self._entry
             yield
 
-    def _new_entry(self, train_size: int, validation_size: int) -> LedgerEntry:
+    def _new_entry(self, train_size: int, validation_size: int, unit: PrivacyUnit) -> LedgerEntry:
         """Add noise to the exact sizes, and return an unused entry with a plan for the noisy sizes."""
         study = self._study
         sigma = full_budget_sigma(study)
@@ -362,7 +377,7 @@ class PrivacyAccount:
         noisy_validation_size = max(1, validation_size + round(validation_noise))
 
         plan = calibrate_plan(study, sigma, noisy_train_size, noisy_validation_size)
-        return LedgerEntry.new(study.name, plan).with_last_round(NO_ROUND)
+        return LedgerEntry.new(study.name, replace(plan, unit=unit)).with_last_round(NO_ROUND)
 
     @property
     def epsilon(self) -> float:

@@ -1,0 +1,38 @@
+"""The privacy unit: what a study's epsilon protects at a site. Neighbouring datasets differ by one unit."""
+
+from typing import Literal
+
+from appliance.protocol.settings import Data, ScriptUnit
+from appliance.protocol.study import Study
+
+PrivacyUnit = Literal["person"] | ScriptUnit
+
+_TASKS_WITH_PERSONS = ("tabular", "images")
+
+
+def find_script_unit(data: Data) -> PrivacyUnit | None:
+    """Return the unit whose records a script gets together; None if the site has declared none."""
+    if data.id:
+        return "person"
+    if data.privacy_unit:
+        return data.privacy_unit
+    if data.id is False and data.source == "table":
+        return "row"
+    if data.id is False and data.source == "images":
+        return "file"
+    return None
+
+
+def find_task_unit(study: Study, data: Data) -> PrivacyUnit:
+    """Return the unit of a task. Nothing shows to which person the samples of a custom task belong."""
+    knows_persons = study.task.is_built_in and study.task.name in _TASKS_WITH_PERSONS
+    if data.id and knows_persons:
+        return "person"
+    return "row"
+
+
+def find_unit(study: Study, data: Data) -> PrivacyUnit | None:
+    """Return the unit with which a private study would begin on a dataset; None if a script lacks a declaration."""
+    if study.is_private_script:
+        return find_script_unit(data)
+    return find_task_unit(study, data)
