@@ -1,4 +1,4 @@
-"""Finds the modules of other people's packages that a bundle imports. The code is only parsed."""
+"""Finds the packages that a bundle imports, and the functions that it uses. The code is only parsed."""
 
 import ast
 import sys
@@ -65,6 +65,47 @@ def find_imports(files: Mapping[str, str]) -> list[Import]:
             if name.isidentifier() and name not in provided and not is_bundled(name, path, files):
                 imports.append(found)
     return imports
+
+
+def find_use_of(name: str, script: str, files: Mapping[str, str]) -> str:
+    """Return the file that names this function, among a script and the files that it imports; empty if none does."""
+    pending = [script]
+    seen = {script}
+    while pending:
+        path = pending.pop()
+        nodes = _walk(files.get(path, ""))
+        if any(name in _used_names(node) for node in nodes):
+            return path
+
+        imported = {part for node in nodes for part in _imported_names(node)}
+        for other in files.keys() - seen:
+            if _module_name(other) in imported:
+                seen.add(other)
+                pending.append(other)
+    return ""
+
+
+def _walk(source: str) -> list[ast.AST]:
+    try:
+        return list(ast.walk(ast.parse(source.encode())))
+    except (SyntaxError, ValueError, RecursionError):
+        return []
+
+
+def _used_names(node: ast.AST) -> list[str]:
+    return [_last_name(node), *_imported_names(node)]
+
+
+def _imported_names(node: ast.AST) -> list[str]:
+    """Return all parts of the dotted names that a statement imports, also relatively."""
+    match node:
+        case ast.alias(name=dotted) | ast.ImportFrom(module=str(dotted)):
+            return dotted.split(".")
+    return []
+
+
+def _module_name(path: str) -> str:
+    return path.removesuffix("/__init__.py").removesuffix(".py").rpartition("/")[2]
 
 
 def _parse(path: str, source: str) -> list[Import]:

@@ -9,6 +9,7 @@ from appliance.aggregation.trees.forest import COUNTING_ROUNDS, TREES_PER_ROUND
 from appliance.aggregation.trees.private.binning import NEW_CODE_Z
 from appliance.common.errors import OperatorError
 from appliance.drafting.draft import short_path
+from appliance.drafting.study_text import UNIT_NOTE
 from appliance.protocol.metric_noise import min_column_rows, min_validation_rows, tree_round_sigma
 from appliance.study_setup.study_file import parse_valid_study
 from appliance.tables.table import Table
@@ -36,7 +37,8 @@ class PrivateDraft:
     def report(self, *, uncovered: str) -> Iterator[tuple[str, str]]:
         """Yield the summary's lines. ``uncovered`` names what the draft took from the rows without noise."""
         privacy = self._study.privacy
-        yield "privacy", f"epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, for each row (not each person)"
+        yield "privacy", f"epsilon {privacy.epsilon:g} at delta {privacy.delta:g}"
+        yield "", UNIT_NOTE
         yield "", f"it does not cover {uncovered}"
         total_rows = round(self._needed_rows / self._options.held_out)
         yield "metrics", f"need about {self._needed_rows} validation rows at a site, or {total_rows} rows in all"

@@ -1431,6 +1431,8 @@ class Audit:
                 yield f"{site} reports that its rows differ from those of the initial model's training"
             if state.get("lacks_validation"):
                 yield f"{site} reports too few validation rows for metrics"
+            if unit := state.get("privacy_unit"):
+                yield f"{site} reports that its epsilon is for each {unit}, and not for each row"
             if state.get("uses_fallback"):
                 yield f"{site} reports that it used the split's fallback"
             if state.get("rows") == "split":

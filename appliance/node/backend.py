@@ -42,7 +42,7 @@ from appliance.node.status.membership import (
     trust_notice,
 )
 from appliance.node.status.model_views import lineage_view
-from appliance.node.status.study_details import residuals_view, study_details, with_source
+from appliance.node.status.study_details import residuals_view, study_details, with_declared_unit, with_source
 from appliance.node.status.study_views import displayed_origins
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
@@ -241,7 +241,7 @@ class Backend:
             by_name[view.name] = self._details(view)
 
         started = [by_name[name] for name in studies.by_name]
-        return [*started, *self._proposals.details()]
+        return [*started, *self._proposal_details()]
 
     def _cached_details(self) -> list[StudyDetails]:
         """Return the finished studies' details. They are built again only for a study whose view has changed."""
@@ -267,7 +267,7 @@ class Backend:
     def studies_named(self, name: str, *, archived: bool = False) -> list[StudyDetails]:
         """Return the entries of ``studies``, and on request of ``archived_studies``, that have this name."""
         found = [self._details(view) for view in self._monitor.study_views(only=[name])]
-        found += [details for details in self._proposals.details() if details.view.name == name]
+        found += [details for details in self._proposal_details() if details.view.name == name]
         if archived and (item := self._find_archived(name)):
             found.append(self._archived_details(name, item))
         return found
@@ -281,7 +281,11 @@ class Backend:
         coverage = self._variants.coverage_of(state)
         exposure = find_own_exposure(view, state, self._core)
         details = with_source(shared, state, states.values())
+        details = with_declared_unit(details, self._config)
         return msgspec.structs.replace(details, variant_error=coverage.error, exposure=exposure)
+
+    def _proposal_details(self) -> list[StudyDetails]:
+        return [with_declared_unit(details, self._config) for details in self._proposals.details()]
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""

@@ -6,6 +6,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from appliance.protocol.model_metadata import SampleCount
+from appliance.protocol.privacy_unit import PrivacyUnit
 from appliance.protocol.requirements import MAX_TEXT_LENGTH, PUBLIC_VERSION, recorded_requirements
 from appliance.protocol.study import Study
 
@@ -46,6 +47,7 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
             The minimum count of a class then holds for its rows. Sites before protocol 8 never said so.
         packages: the site's version of each package of ``task.requirements``, unless the study states exactly that
             version. It is empty for a package that is not installed.
+        privacy_unit: with ``privacy.epsilon``, what the site's ledger protects in this study.
     """
 
     revision: ChangeCount = 0
@@ -59,6 +61,7 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     rows_per_person: SampleCount = 0
     packages: PackageVersions = {}
     has_enough_persons: bool = False
+    privacy_unit: PrivacyUnit = "row"
 
     @property
     def rows_per_person_of_small_class(self) -> int:
@@ -66,9 +69,9 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         return 0 if self.has_enough_persons else self.rows_per_person
 
     @property
-    def has_only_packages(self) -> bool:
-        """Whether the state names packages, and has nothing that depends on the site's rows."""
-        return bool(self.packages) and self == DataState(packages=self.packages)
+    def has_only_declarations(self) -> bool:
+        """Whether the state names packages or a privacy unit, and has nothing that depends on the site's rows."""
+        return self != DataState() and self == DataState(packages=self.packages, privacy_unit=self.privacy_unit)
 
     def to_share(self, study: Study, recorded: "DataState") -> "DataState":
         """Return the state that the log must have before the site's update is sent; it has ``recorded``."""
@@ -78,7 +81,7 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         known = [name for name in versions if name in names]
         packages = {name: versions[name] for name in sorted(known[:MAX_REPORTED_PACKAGES])}
         if study.privacy.epsilon is not None:  # a single row can change the rest, which would bypass the noise
-            return DataState(packages=packages)
+            return DataState(packages=packages, privacy_unit=self.privacy_unit)
 
         state = replace(self, packages=packages)
         if recorded.rows_per_person_of_small_class and recorded.changes == self.changes:
@@ -93,6 +96,8 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
             return "rows is reported only in a study with rounds.rows"
         if self.total_rows and not study.shares_total_rows:
             return "total_rows is reported only in a study with rounds.rows and privacy.site_metrics"
+        if self.privacy_unit != "row" and study.privacy.epsilon is None:
+            return "privacy_unit is reported only in a study with privacy.epsilon"
         if not _package_names(study).issuperset(self.packages):
             return "packages names only those of task.requirements"
         return ""

@@ -3,7 +3,9 @@
 import math
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
+
+from appliance.protocol.privacy_unit import UnitsBySite, describe_units
 
 AS_REPORTED = "as reported by the study's code"
 """Qualifies an epsilon that may depend on code other than a built-in task. Nobody can verify that it added noise."""
@@ -13,22 +15,25 @@ _NOTES_BY_WEAKNESS = ("", IF_SCRIPT_COMPLIES, AS_REPORTED)
 
 
 class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
-    """A model's differential privacy guarantee per row.
+    """A model's differential privacy guarantee.
 
     Attributes:
         kind: ``private``: ``epsilon`` and ``delta`` hold; they are None otherwise. ``none``: the model was trained
             without differential privacy. ``unknown``: the cluster can't tell.
         reason: why there is no epsilon. The text enters the replicated state. In the operator API, a ``private``
             guarantee may have ``AS_REPORTED`` or ``IF_SCRIPT_COMPLIES`` here, which is never stored.
+        units: what a ``private`` guarantee protects at each site that has contributed. Releases before 0.9 stored
+            none, and protected rows.
     """
 
     kind: Literal["private", "none", "unknown"]
     epsilon: float | None = None
     delta: float | None = None
     reason: str = ""
+    units: UnitsBySite | UnsetType = UNSET
 
     def compose(self, later: "Guarantee") -> "Guarantee":
-        """Return the guarantee after further training, by basic composition. Both trainings may have used any row."""
+        """Return the guarantee after further training, by basic composition. Both may have used any unit."""
         if later.kind == "none":
             return later
         if self.epsilon is None or self.delta is None:
@@ -44,7 +49,10 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
         if self.epsilon is None:
             verdict = "no guarantee" if self.kind == "none" else "guarantee unknown"
             return f"{verdict}, because {self.reason}"
-        return with_note(f"epsilon {format_epsilon(self.epsilon)} at delta {self.delta:g}", self.reason)
+        text = f"epsilon {format_epsilon(self.epsilon)} at delta {self.delta:g}"
+        if self.units:
+            text += f" {describe_units(self.units)}"
+        return with_note(text, self.reason)
 
 
 UNTRAINED = Guarantee(kind="private", epsilon=0.0, delta=0.0)

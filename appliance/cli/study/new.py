@@ -89,7 +89,7 @@ _SECTIONS = [
     ),
     Section(
         title="Differential privacy",
-        names=["--epsilon", "--range", "--batch-size"],
+        names=["--epsilon", "--no-noise", "--range", "--batch-size"],
         text="A SCRIPT must train with train_private, and its sites share no metrics.",
     ),
     Section(
@@ -157,6 +157,7 @@ _SECTIONS = [
     "specificity there. It also applies to images, --from and --evaluate.",
 )
 @epsilon_option
+@click.option("--no-noise", is_flag=True, help="Let a script that calls train_private train without any privacy.")
 @batch_size_option
 @click.option(
     "--range",

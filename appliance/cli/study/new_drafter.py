@@ -24,6 +24,7 @@ from appliance.drafting.script_choices import (
     choose_privacy,
     choose_rounds,
     choose_watch,
+    confirm_no_noise,
     report_default_rounds,
 )
 from appliance.drafting.site_choice import choose_sites
@@ -87,6 +88,8 @@ class Drafter:
         draft = choose_arguments(draft, options.arguments, self.out)
         if options.has_script:
             draft = choose_privacy(draft, options.epsilon, options.batch_size)
+        if options.epsilon is None and options.source is None:
+            draft = confirm_no_noise(draft, self.out, is_stated=options.no_noise)
         draft = choose_watch(draft, options.watch, self.out)
         draft = choose_rounds(draft, options.rounds, self.out)
         if options.rounds is None and options.source is None:

@@ -70,6 +70,7 @@ class NewOptions:
     label: str | None
     model: str | None
     epsilon: float | None
+    no_noise: bool
     batch_size: int | None
     threshold: float | None
     bounds: tuple[float, float] | None
@@ -117,6 +118,7 @@ class NewOptions:
             label=values["label"],
             model=values["model"],
             epsilon=values["epsilon"],
+            no_noise=values["no_noise"],
             batch_size=values["batch_size"],
             threshold=values["threshold"],
             bounds=values["bounds"],
@@ -227,6 +229,8 @@ def _validate_privacy_options(options: NewOptions, *, has_images: bool) -> None:
         raise click.UsageError("--range needs a table's --label, and no --template")
     if is_given("batch_size") and not options.has_script:
         raise click.UsageError("--batch-size needs a script and --epsilon; otherwise set training.batch_size")
+    if options.no_noise and (options.epsilon is not None or not options.code.bundle):
+        raise click.UsageError("--no-noise needs a script, and no --epsilon")
     validate_epsilon(options.epsilon, options.batch_size)
 
     if options.bounds is not None:

@@ -13,11 +13,18 @@ from appliance.common.ids import NodeName, Round, StudyName
 from appliance.federation.studies import variants
 from appliance.federation.studies.ancestry import record_ancestry
 from appliance.federation.studies.data_history import DataHistory
+from appliance.federation.studies.privacy_units import with_source_units
 from appliance.federation.studies.provenance import find_origins
 from appliance.federation.studies.state import Progress, State, StudyState
 from appliance.protocol.operator_requests import CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.protocol.stored_texts import PAUSED_WITHOUT_STEP
-from appliance.protocol.versioning import ALL_ROWS_VERSION, ANCESTRY_VERSION, PROVENANCE_VERSION, STUDY_SITES_VERSION
+from appliance.protocol.versioning import (
+    ALL_ROWS_VERSION,
+    ANCESTRY_VERSION,
+    PRIVACY_UNITS_VERSION,
+    PROVENANCE_VERSION,
+    STUDY_SITES_VERSION,
+)
 
 _STATE_TRANSITIONS: dict[str, tuple[State, str]] = {
     "pause": ("paused", "paused"),
@@ -36,13 +43,16 @@ def new_state(
     needs_origin = bool(study.initial or study.privacy.epsilon)
     if needs_origin and protocol >= PROVENANCE_VERSION:
         origins = find_origins({**studies, study.name: state})
+        origin = origins[study.name]
+        if protocol >= PRIVACY_UNITS_VERSION:
+            origin = with_source_units(origin, studies, origins)
         # The state is built again, because its lineage allows for noise only if the state has an origin.
         state = StudyState(
             study=study,
             initial=change.first,
             started_by=entry.by,
             started_at=entry.at,
-            progress=Progress(origin=origins[study.name]),
+            progress=Progress(origin=origin),
         )
     if protocol >= ANCESTRY_VERSION:
         record_ancestry(studies, state)

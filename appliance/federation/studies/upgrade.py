@@ -57,6 +57,8 @@ def find_obstacle(state: StudyState) -> str:
     if not study.kind.has_model:
         return "its sums follow the rules of release 0.8 or earlier"
 
+    if study.is_private_script:
+        return "its script reads the dataset itself, which a private script no longer can"
     if _searches_quantiles(state) and _lacks_statistics(state):
         return "it needs the private column statistics of release 0.4 or earlier"
     return ""

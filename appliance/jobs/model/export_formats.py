@@ -101,6 +101,7 @@ class Export:
         """
         task_type(self.study.task).validate_export(self.study, self.form)
         self.notes += export_notes(self.study.task)
+        self.notes += self._describe_guarantee()
         if self._local_entries and self.script_model is None:
             self.notes.append(self._describe_local_entries())
         if complete and task_type(self.study.task).runs_program:
@@ -202,6 +203,12 @@ class Export:
         verify_constraints(forest, self._monotone, columns.numbers)
         sentences = "; ".join(describe_constraints(self._monotone, columns))
         self.notes.append(f"Verified in every tree of the global model: {sentences}.")
+
+    def _describe_guarantee(self) -> list[str]:
+        guarantee = self.entry.guarantee
+        if guarantee is None or not guarantee.epsilon or self.own:
+            return []
+        return [f"The model has {guarantee}."]
 
     def _describe_local_entries(self) -> str:
         entries = ", ".join(self._local_entries)

@@ -5,6 +5,7 @@ from appliance.federation.studies.state import Origin, StudyState
 from appliance.protocol.guarantee import Guarantee, format_epsilon, with_note
 from appliance.protocol.metric_noise import Margins
 from appliance.protocol.model_metadata import GlobalModel, Metrics
+from appliance.protocol.privacy_unit import describe_units
 
 
 def guarantee_view(state: StudyState, origin: Origin, entry: GlobalModel | None) -> Guarantee | None:
@@ -37,7 +38,8 @@ def describe_privacy(state: StudyState, guarantee: Guarantee, note: str) -> str:
         own_budget = with_note(f"{budget} spent", note)
         return f"{guarantee} (this study's budget: {own_budget})"
     if study.initial is None:
-        return with_note(f"epsilon {budget}", note)
+        units = describe_units(guarantee.units or {})
+        return with_note(f"epsilon {budget} {units}".rstrip(), note)
     verb = "reported" if state.has_program_epsilon else "spent"
     return f"{guarantee}, including earlier studies (this study's budget: {budget} {verb})"
 

@@ -6,10 +6,13 @@ from msgspec.structs import replace
 
 from appliance.aggregation.norm_limits import has_norm_limits
 from appliance.common.errors import OperatorError
+from appliance.config.config import Config
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
+from appliance.federation.studies.privacy_units import own_units
 from appliance.federation.studies.state import Ancestry, StudyState
 from appliance.node.status.data_rows import training_sites_by_start
+from appliance.protocol.privacy_unit import find_unit
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import NormLimitView, ResidualsView, StudyDetails, StudyView
 from appliance.study_setup.study_file import render_study
@@ -39,7 +42,22 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         source_study=None if origin is None else origin.study,
         source_version=None if origin is None else origin.version,
         norm_limit=norm_limit_view(state),
+        privacy_units=own_units(state),
     )
+
+
+def with_declared_unit(details: StudyDetails, config: Config) -> StudyDetails:
+    """Add the privacy unit with which this site would begin to contribute."""
+    study = details.study
+    data = config.data.get(study.task.data)
+    may_contribute = details.view.state != "finished" and study.includes(config.node)
+    if study.privacy.epsilon is None or data is None or not may_contribute:
+        return details
+
+    unit = find_unit(study, data)
+    if unit is None:
+        return details
+    return replace(details, privacy_units={config.node: unit, **details.privacy_units})
 
 
 def norm_limit_view(state: StudyState) -> NormLimitView | None:

@@ -87,7 +87,10 @@ def training_facts(study: Study) -> Iterator[Fact]:
         if not task_type(study.task).runs_program:
             yield "Local training", _describe_local_training(study)
             if study.privacy.epsilon is not None:
-                yield "Private training", "DP-SGD: each site clips the gradient of each row, and adds Gaussian noise"
+                yield (
+                    "Private training",
+                    "DP-SGD: each site clips each unit's gradient, and adds Gaussian noise",
+                )
         yield "Aggregation", _describe_aggregation(study.aggregation)
         if study.privacy.hides_row_counts:
             yield "Weights of the sites", "their numbers of training samples, each rounded down to hide it"

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from appliance.protocol.guarantee import format_epsilon, with_note
+from appliance.protocol.privacy_unit import describe_units
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk.views.methods import Fact
@@ -87,7 +88,9 @@ def _guarantee_facts(details: StudyDetails) -> Iterator[Fact]:
     if privacy.epsilon is None:
         yield "Differential privacy", "not used in this study"
     else:
-        text = f"a budget of epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, for each row"
+        text = f"a budget of epsilon {privacy.epsilon:g} at delta {privacy.delta:g}"
+        if units := describe_units({site: (unit,) for site, unit in details.privacy_units.items()}):
+            text += f", {units}"
         if view.has_program_epsilon:
             text += "; the study's code must add the noise, and no ledger counts its epsilon"
         elif view.epsilon is not None:

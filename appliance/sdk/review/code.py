@@ -77,28 +77,18 @@ def script_rules(study: Study) -> Iterator[str]:
         return
 
     yield (
-        "It must derive nothing from the site's data as a whole: no normalization, vocabularies, classes or class "
-        "weights, and no len(train_set) in a scheduler or in epochs=."
+        "No state may pass from one unit to another through the function that makes the samples, the loss or a global "
+        "variable, as in a vocabulary or a mean that grows."
     )
     yield (
-        "Each row must be one sample, in either the training or the validation set, whichever other rows exist. A "
-        "seeded random_split breaks this rule, because one more row reshuffles both sets. So does oversampling."
-    )
-    yield "No state may pass between samples through the dataset, a transform, the loss or a global variable."
-    yield "Neither evaluate nor the loop's body may leave values from rows where the model or the loss reads them."
-    yield (
-        "The initial model must not depend on the data or on evaluate: no warm-up, no initialization from rows, and "
-        "no checkpoint that was trained on them, except a private study's model in initial."
+        "Nothing that evaluate sees may reach the training: no early stopping, no learning rate that follows a loss, "
+        "and no statistics of the validation set."
     )
     yield (
-        "BatchNorm must be in eval() mode before any forward pass on rows, even a check of shapes. Otherwise the "
-        "initial model holds their statistics."
+        "Its constants and its initial model must not come from the sites' data, except a private study's model in "
+        "initial."
     )
-    yield (
-        "The schedule must not depend on the data or on evaluate: no early stopping, and no learning rate that "
-        "follows a loss."
-    )
-    yield "It must send nothing itself, and must not alter train_private, which runs in its process."
+    yield "It must open no dataset, send nothing itself, and not alter train_private, which runs in its process."
 
 
 def _describe_unverified(task: TaskSettings) -> str:

@@ -6,6 +6,7 @@ from appliance.common.ids import NodeName
 from appliance.common.small_counts import MIN_ROWS, MIN_SHARED_SAMPLES
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.study import Study
+from appliance.sdk.review.privacy_unit import describe_reach, name_unit
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
@@ -26,7 +27,7 @@ def shared_data(details: StudyDetails, site: NodeName) -> list[Topic]:
         Topic("once", list(_sent_once(details, site))),
         Topic("by site name", list(_sent_by_name(study, site))),
         Topic("seen by", list(_describe_audience(study))),
-        Topic("protection", list(_describe_protection(study))),
+        Topic("protection", list(_describe_protection(details, site))),
     ]
 
 
@@ -35,7 +36,7 @@ def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
         return
 
     if study.is_private_script:
-        yield "This site's update: the trained weights and its number of rows, both with noise, and its spent epsilon."
+        yield "This site's update: the trained weights and its number of units, both with noise, and its spent epsilon."
         yield "No metrics: what the script's evaluate returns stays at this site."
         return
 
@@ -139,7 +140,7 @@ def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:
         return
 
     if study.is_private_script:
-        yield "This site's noisy number of rows, and how much its update changes the model (the update norm)."
+        yield "This site's noisy number of units, and how much its update changes the model (the update norm)."
         return
 
     count = "exact number" if study.privacy.epsilon is None else "number"
@@ -168,7 +169,8 @@ def _describe_audience(study: Study) -> Iterator[str]:
         yield text
 
 
-def _describe_protection(study: Study) -> Iterator[str]:
+def _describe_protection(details: StudyDetails, site: NodeName) -> Iterator[str]:
+    study = details.study
     privacy = study.privacy
     sent = "evaluation statistics" if study.is_evaluation_only else "update"
     if privacy.exchange == "sum":
@@ -184,7 +186,7 @@ def _describe_protection(study: Study) -> Iterator[str]:
         yield "There is no differential privacy (epsilon), so nothing limits what can be learned about one row."
     else:
         yield (
-            "Differential privacy adds noise that limits what can be learned about one row. The budget is epsilon "
-            f"{privacy.epsilon:g} at delta {privacy.delta:g}; a smaller epsilon protects more. A person with several "
-            "rows is protected less."
+            f"Differential privacy adds noise that limits what can be learned about one {name_unit(details, site)}. "
+            f"{describe_reach(details, site)} The budget is epsilon {privacy.epsilon:g} at delta {privacy.delta:g}; a "
+            "smaller epsilon protects more. A person whose records are at several sites spends it at each."
         )

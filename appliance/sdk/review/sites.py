@@ -96,6 +96,8 @@ def _describe_site(details: StudyDetails, site: NodeName) -> str:
 
     if past is not None:
         parts.append(past.text)
+    if unit := details.privacy_units.get(site):
+        parts.append(f"epsilon for each {unit}")
     return "; ".join(parts)
 
 

@@ -11,6 +11,7 @@ from appliance.sdk.methods.privacy import has_too_few_to_hide
 from appliance.sdk.review.exposure import describe_revealed
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
+from appliance.sdk.review.privacy_unit import describe_reach, name_unit
 from appliance.sdk.review.shared_data import column_statistics, sends_update
 from appliance.sdk.review.sites import describe_sites, find_decision
 from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
@@ -195,17 +196,18 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
     if not _takes_part(details, site):
         return "" if details.exposure else "None to this site's data. The rest applies to the study's sites."
     if not study.task.is_built_in:
-        return _describe_code_risk(details)
+        return _describe_code_risk(details, site)
 
     if epsilon is not None:
-        text = f"Differential privacy (epsilon {epsilon:g}) limits what a member can learn about one row."
+        unit = name_unit(details, site)
+        text = f"Differential privacy (epsilon {epsilon:g}) limits what a member can learn about one {unit}."
         if study.initial is not None:
             text = f"Differential privacy (epsilon {epsilon:g}) covers only what this study adds."
         if any(weak_differential_privacy(study.privacy)):
             text = "Differential privacy this weak may let a member learn about single persons."
         if study.initial is not None:
             text += f" {_describe_model_guarantee(details, epsilon)}"
-        return f"{text} A person with several rows is protected less."
+        return f"{text} {describe_reach(details, site)}"
 
     if study.computes_last_layer and sends_update(study, site):
         return (
@@ -226,7 +228,7 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
     )
 
 
-def _describe_code_risk(details: StudyDetails) -> str:
+def _describe_code_risk(details: StudyDetails, site: NodeName) -> str:
     study = details.study
     epsilon = study.privacy.epsilon
     text = "The code can read all rows of its dataset, and send them."
@@ -237,7 +239,10 @@ def _describe_code_risk(details: StudyDetails) -> str:
     if not study.is_private_script:
         return f"{text} Nobody can verify its epsilon of {epsilon:g}."
 
-    text += f" Its epsilon of {epsilon:g} holds only {IF_SCRIPT_COMPLIES}, which the full review lists."
+    text = (
+        f"The script gets one {name_unit(details, site)} at a time, for which its epsilon of {epsilon:g} holds only "
+        f"{IF_SCRIPT_COMPLIES}. That stops accidents, but deliberate code can send what it gets: read it."
+    )
     if study.initial is not None:
         text += f" {_describe_model_guarantee(details, epsilon)}"
     return text

@@ -91,6 +91,7 @@ class LoadedData:
             total_rows=total_rows,
             differs_from_initial=self._history.differs_from_initial,
             packages=versions_to_report(self._study.task, versions_here(self._study.task)),
+            privacy_unit="row" if trainer.account is None else trainer.account.plan.unit,
         )
         return DataReport(
             state=state,

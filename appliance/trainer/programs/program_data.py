@@ -14,6 +14,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.model_metadata import INITIAL_MODEL
+from appliance.protocol.privacy_unit import find_script_unit
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.data_check import DATA_CHECK_VARIABLE
@@ -195,7 +196,10 @@ class ProgramData:
         warnings = self._files.find_warnings()
         if report.needs_restart and self._files.changed_file:
             warnings.append(f"{self._describe_change()} has changed.")
-        return replace(report, state=replace(report.state, packages=self._packages), warnings=warnings)
+        state = replace(report.state, packages=self._packages)
+        if self._study.is_private_script:  # the ledger allows no round with another unit than its first
+            state = replace(state, privacy_unit=find_script_unit(self._watch.data) or "row")
+        return replace(report, state=state, warnings=warnings)
 
     def has_data_of(self, earlier: Study) -> bool:
         """Return whether the data, as of the last check, is unchanged since an earlier study's program began."""

@@ -98,3 +98,23 @@ def test_comments_promise_no_shared_metrics():
     draft = draft_from_entry("s", "train.py", Target(data="d", members=3))
     assert "validation metrics" in draft.text
     assert "validation metrics" not in choose_privacy(draft, 3.0, None).text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("source", "options", "is_drafted"),
+    [
+        ("import p2pfl_node\np2pfl_node.train_private()", "", False),
+        ("from engine import fit", "", False),
+        ("from engine import fit", "--no-noise", True),
+        ("from engine import fit", "--epsilon 3", True),
+        ("from engine import fit", "--epsilon 3 --no-noise", False),
+        ("print('train_private')  # the bundle has engine.py, but does not use it", "", True),
+    ],
+)
+def test_script_with_train_private_needs_an_epsilon_or_no_noise(source, options, is_drafted):
+    Path("train.py").write_text(source)
+    Path("engine.py").write_text("from p2pfl_node import train_private as fit\n")
+
+    result = invoke(f"study new s train.py {options}")
+    assert (result.exit_code == 0, Path("s.toml").exists()) == (is_drafted, is_drafted)

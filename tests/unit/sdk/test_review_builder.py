@@ -134,3 +134,14 @@ def test_double_quote_in_a_setting_is_not_escaped_like_an_invisible_character():
     review = build_review(details(replace(SUMMED, description='the "frail" group')), [], "node0")
 
     assert 'the \\"frail\\" group' in review.settings
+
+
+@pytest.mark.parametrize("unit", ["person", "row"])
+def test_review_names_the_privacy_unit_of_each_site(unit):
+    study = replace(LOANS, privacy=Privacy("sum", epsilon=3.0))
+    found = with_view(study, sites={"node0": SiteView("training"), "node1": SiteView("training")})
+    review = build_review(replace(found, privacy_units={"node0": unit, "node1": "file"}), [], "node0")
+
+    assert f"about one {unit}" in text_of(review, "shared")
+    assert f"for each {unit}" in text_of(review, "sites")
+    assert "for each file" in text_of(review, "sites")

@@ -73,6 +73,9 @@ function guaranteeFigure({ guarantee }, details) {
   if (guarantee.kind !== "private") return figure("Privacy guarantee", capitalize(guarantee.kind), "for this model");
 
   const remarks = [`delta ${number(guarantee.delta)}`];
+  const units = new Set(Object.values(guarantee.units ?? {}).flat());
+  if (units.size === 1) remarks.push(`for each ${[...units][0]}`);
+  if (units.size > 1) remarks.push(`with different units (${[...units].join(", ")})`);
   if (details?.study.initial) remarks.push("with earlier studies");
   if (guarantee.reason) remarks.push(guarantee.reason);
   return figure("Model's epsilon", formatEpsilon(guarantee.epsilon), remarks.join(", "));

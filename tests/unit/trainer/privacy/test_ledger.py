@@ -10,7 +10,7 @@ from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import Data
 from appliance.trainer.privacy.accounting import PrivacyPlan, compute_epsilon
-from appliance.trainer.privacy.ledger import Ledger
+from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from appliance.trainer.privacy.ledger_entry import _STABLE_SPENT_KEY, LedgerEntry
 from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.trainer.training.checkpoint import TrainingState
@@ -152,3 +152,14 @@ def test_legacy_spending_is_counted_conservatively_and_new_spending_exactly(tmp_
     assert (entry.stable_spent.rounds, entry.spent.rounds) == (1, 2)
     assert corrected < again.epsilon < compute_epsilon((), (entry.spent,)) + exact
     assert trainer(tmp_path, last=3).epsilon == again.epsilon
+
+
+def test_account_keeps_the_unit_with_which_it_began(tmp_path: Path) -> None:
+    def reopen(directory: str, unit: str) -> str:
+        ledger = Ledger(tmp_path / directory, "points", {})
+        return PrivacyAccount(ledger, study(), train_size=500, validation_size=100, unit=unit).plan.unit
+
+    assert [reopen("rows", "row"), reopen("rows", "person")] == ["row", "row"]
+    assert reopen("persons", "person") == "person"
+    with pytest.raises(PrivacyError, match="each person"):
+        reopen("persons", "row")
