@@ -105,11 +105,11 @@ def test_review_tells_three_guarantees_apart_and_lists_the_rules_of_a_private_sc
     def marks(study):
         review = build_review(details(study), [], "node0", LocalFindings(fit="fits"))
         text = " ".join(text for section in review.sections for topic in section.topics for text in topic.texts)
-        return {mark for mark in (AS_REPORTED, IF_SCRIPT_COMPLIES, "random_split", "not charged") if mark in text}
+        return {mark for mark in (AS_REPORTED, IF_SCRIPT_COMPLIES, "early stopping", "not charged") if mark in text}
 
     assert marks(PRIVATE) == set()
     assert marks(REPORTING_SCRIPT) == {AS_REPORTED, "not charged"}
-    assert marks(changed(REPORTING_SCRIPT, "privacy.mechanism", "dp-sgd")) == {IF_SCRIPT_COMPLIES, "random_split"}
+    assert marks(changed(REPORTING_SCRIPT, "privacy.mechanism", "dp-sgd")) == {IF_SCRIPT_COMPLIES, "early stopping"}
 
 
 @pytest.mark.parametrize("key", UNUSUAL)

@@ -225,7 +225,7 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     [state] = core.studies.by_name.values()
     state.initial = replace(state.initial, task="ann 1 (3f1c0b9a7d42)")
     [study] = _status(core, _liveness("node1", "node2")).studies
-    assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8", 2.2941)
+    assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8 for each row", 2.2941)
     [origin] = find_origins(core.studies.by_name).values()
     assert [entry.epsilon_spent for entry in lineage_view(state, origin, (), 0, None)] == [None, 2.2941]
 
