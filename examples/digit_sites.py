@@ -1,5 +1,6 @@
 """Writes three sites' handwritten digits into the directories a, b and c. No site has all ten digits to train on.
 
+a.npz, b.npz and c.npz have the training images again, for a private script, whose site splits them itself.
 The images are from Alpaydin and Kaynak (1998), Optical Recognition of Handwritten Digits, CC BY 4.0.
 """
 
@@ -21,3 +22,4 @@ for number, (site, missing) in enumerate(MISSING_DIGITS.items()):
     labels = part["training.labels"][is_present]
     np.savez(Path(site, "train.npz"), images=images, labels=labels)
     np.savez(Path(site, "val.npz"), images=part["held_out.images"], labels=part["held_out.labels"])
+    np.savez(f"{site}.npz", images=images, labels=labels)

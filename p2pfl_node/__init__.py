@@ -10,9 +10,11 @@ from appliance import __version__
 __all__ = [
     "AnalysisError",
     "Counts",
+    "File",
     "Node",
     "NodeGoneError",
     "OperatorError",
+    "Records",
     "ResultTable",
     "RoundOverError",
     "Rows",
@@ -29,6 +31,7 @@ __all__ = [
     "load",
     "read_features",
     "read_images",
+    "steps_per_epoch",
     "together",
     "train_private",
 ]
@@ -43,6 +46,8 @@ if TYPE_CHECKING:
     from appliance.site.pytorch.federated_range import federate
     from appliance.site.pytorch.federated_trainer import federate_trainer
     from appliance.site.pytorch.private_call import train_private
+    from appliance.site.records import File, Records
+    from appliance.site.units import steps_per_epoch
     from appliance.trainer.datasets import load
     from appliance.trainer.images.dataset import read_images
     from appliance.trainer.tabular.exported_features import read_features
@@ -55,9 +60,11 @@ else:
     _MODULES = {
         "AnalysisError": "appliance.analysis.interface",
         "Counts": "appliance.aggregation.counts",
+        "File": "appliance.site.records",
         "Node": "appliance.sdk.node",
         "NodeGoneError": "appliance.common.errors",
         "OperatorError": "appliance.common.errors",
+        "Records": "appliance.site.records",
         "ResultTable": "appliance.analysis.result",
         "RoundOverError": "appliance.site.client",
         "Rows": "appliance.analysis.interface",
@@ -73,6 +80,7 @@ else:
         "load": "appliance.trainer.datasets",
         "read_features": "appliance.trainer.tabular.exported_features",
         "read_images": "appliance.trainer.images.dataset",
+        "steps_per_epoch": "appliance.site.units",
         "together": "appliance.analysis.interface",
         "train_private": "appliance.site.pytorch.private_call",
     }

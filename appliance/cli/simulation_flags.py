@@ -8,6 +8,7 @@ import click
 
 from appliance.cli.shared.label_options import LABEL_PARAMETERS
 from appliance.cli.shared.options import is_given
+from appliance.cli.shared.unit_options import UNIT_PARAMETERS
 from appliance.cli.simulation_sites import Sources, plain_directories
 from appliance.common.errors import OperatorError
 from appliance.common.text_decoding import is_supported_encoding
@@ -31,6 +32,12 @@ def _reject_flags(parameters: Sequence[str], reason: str) -> None:
             raise OperatorError(f"{option.opts[0]} {reason}", remedy="remove it")
 
 
+def _reject_reader_flags(reason: str) -> None:
+    """With a privacy unit, the site reads the data for a script, but still can't split it by label."""
+    has_unit = is_given("person") or is_given("privacy_unit")
+    _reject_flags(["alpha"] if has_unit else _READER_PARAMETERS, reason)
+
+
 def validate_encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
     if name is not None and not is_supported_encoding(name):
         raise click.BadParameter(f"{name!r} is not a supported encoding; give one such as cp1252")
@@ -43,7 +50,7 @@ def validate_plots(directory: Path | None) -> None:
 
 
 def validate_script_flags() -> None:
-    _reject_flags(_READER_PARAMETERS, "has no effect on a script, which reads its data itself")
+    _reject_reader_flags("has no effect on a script, which reads its data itself")
     _reject_flags(["node_config"], "is for a Flower app, and a script gets its arguments after --")
     _reject_flags(["code"], "is for a study file, and a script gets its files from --bundle and --weights")
 
@@ -84,6 +91,7 @@ def validate_task_flags(study: Study, strategies: Sequence[StrategyName]) -> Non
     if not task.runs_program:
         _reject_flags(["python", "node_config"], "needs a study with a bundled script or Flower app")
     if not isinstance(task, Script):
+        _reject_flags(["privacy_unit"], f"needs a script or its study, and the task is {study.task.name}")
         _reject_flags(["alone", "out", "as_json"], f"needs a script or its study, and the task is {study.task.name}")
     if study.is_private_script:
         _reject_flags(["alone"], "is for a study without an epsilon, because a site by itself needs no noise")
@@ -96,7 +104,7 @@ def validate_task_flags(study: Study, strategies: Sequence[StrategyName]) -> Non
 
 
 def validate_config_flags(files: int, sites: int) -> None:
-    parameters = ["data", "node_config", *_READER_PARAMETERS]
+    parameters = ["data", "node_config", *_READER_PARAMETERS, *UNIT_PARAMETERS]
     if sites != files:
         parameters.append("sites")
     _reject_flags(parameters, "has no effect, because each --config is one site with its own data")
@@ -113,7 +121,7 @@ def validate_data_flags(study: Study, data: Sources, sites: int) -> None:
             )
         if len(directories) == len(data):
             _validate_site_paths(directories, sites)
-        _reject_flags(_READER_PARAMETERS, "has no effect on a plain directory, which the study's code reads itself")
+        _reject_reader_flags("has no effect on a plain directory, which the study's code reads itself")
 
     if study.kind.has_model:
         source = task_type(study.task).source

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from appliance.cli.shared.bundles import parse_flower_config
 from appliance.cli.shared.label_options import LabelOptions
+from appliance.cli.shared.unit_options import UnitOptions
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.jobs.local_site import LocalSite
@@ -56,6 +57,7 @@ def sites_of_sources(
     node_configs: Sequence[str],
     *,
     labels: LabelOptions,
+    units: UnitOptions,
 ) -> SimulatedSites:
     """Return one site for each source, or ``count`` sites that divide a single source. Raises OperatorError.
 
@@ -65,7 +67,7 @@ def sites_of_sources(
     for source, path in sources:
         dataset = Data(source=cast(SourceName, source), path=path)
         datasets.append(replace(dataset, **formats))
-    datasets = labels.apply(datasets)
+    datasets = units.apply(labels.apply(datasets))
 
     kinds = {data.default_name for data in datasets}
     is_repeatable = len(kinds) == 1 and datasets[0].path is not None

@@ -1,15 +1,27 @@
 """What a private script's process needs before the script starts. It imports only the standard library."""
 
+import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
-LEDGER_VARIABLE = "P2PFL_LEDGER"
+PRIVATE_VARIABLE = "P2PFL_PRIVATE"
+CHANNEL_VARIABLE = "P2PFL_CHANNEL"
 """``DESCRIPTOR:INODE`` of the inherited socket. A child process may have another file under that descriptor."""
+
+UPGRADE_STEP = (
+    "pass train_private a function that turns one unit's records into samples, and remove train_samples, val_samples "
+    "and the code that reads the dataset (docs/reference/private-scripts.md#upgrade-a-script)"
+)
 
 stepped_optimizers: set[str] = set()
 """The class names of the optimizers that have stepped since ``record_optimizer_steps``."""
+
+
+def is_private_process() -> bool:
+    """Return whether this process, or an ancestor, was started for a private script."""
+    return PRIVATE_VARIABLE in os.environ
 
 
 def record_optimizer_steps() -> None:

@@ -1,6 +1,7 @@
-"""One epoch of DP-SGD on a script's own model, dataset and optimizer."""
+"""One epoch of DP-SGD on a script's own model and optimizer, and on the samples that it makes of each privacy unit."""
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -10,11 +11,15 @@ from torch.utils.data import default_collate
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
 from appliance.dp_sgd.clipping import OUT_OF_MEMORY, SampleClipper
 from appliance.dp_sgd.noise import noisy_means
+from appliance.dp_sgd.noise_alone import FailedUnits
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.dp_sgd.vectorized import Sample
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import Nested
 from appliance.tensors.seeding import secret_seed, seeded
+
+MakeSamples = Callable[[Any], Iterable[tuple[Any, Any]]]
+"""Turns one unit's records into any number of ``(inputs, target)``."""
 
 
 class EpochPlan(NamedTuple):
@@ -23,7 +28,7 @@ class EpochPlan(NamedTuple):
     Attributes:
         steps: the number of optimizer steps.
         rate: the Poisson sampling rate.
-        rows: the noisy size of the dataset. A step's sum is divided by ``rate * rows``.
+        rows: the noisy number of units. A step's sum is divided by ``rate * rows``.
         noise: the noise multiplier; 0 to clip only.
     """
 
@@ -33,52 +38,94 @@ class EpochPlan(NamedTuple):
     noise: float
 
 
-class Omissions(NamedTuple):
-    """How many of an epoch's drawn samples were used and omitted, and why. This must stay at the site."""
+class EpochOutcome(NamedTuple):
+    """What has become of an epoch's units. Only the result of ``failed.check`` may leave the site.
 
+    Attributes:
+        drawn, used: how many units were drawn, and how many of those have given a gradient.
+        omitted: how many samples have failed.
+    """
+
+    drawn: int
     used: int
     omitted: int
     first_error: Exception | None
+    failed: FailedUnits
+
+
+class UnitReader:
+    """Makes the samples of units, and undoes what each unit writes to ``modules``.
+
+    Attributes:
+        units, filled_units: how many units were read, and how many of those had a sample or an error.
+    """
+
+    def __init__(self, make_samples: MakeSamples, modules: Sequence[nn.Module] = ()) -> None:
+        self._make_samples = make_samples
+        self.snapshot = ModuleSnapshot(*modules)
+        self.units = 0
+        self.filled_units = 0
+        self.first_error: Exception | None = None
+
+    def read(self, records: Any) -> Iterator[Sample | None]:
+        """Yield batches of one sample, and None after an error. In a batch, one sample could change the others."""
+        is_filled = False
+        try:
+            for sample in self._make_samples(records):
+                is_filled = True
+                yield _to_batch(sample)
+        except OUT_OF_MEMORY:
+            raise
+        except Exception as error:  # a user's code may raise anything
+            self.first_error = self.first_error or error
+            is_filled = True
+            yield None
+
+        self.snapshot.restore()
+        self.units += 1
+        self.filled_units += is_filled
 
 
 def train_epoch(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    dataset: Any,
+    draw_batch: Callable[[], Iterable[Any]],
+    reader: UnitReader,
     loss_fn: Callable[[Any, Any], Tensor],
-    plan: EpochPlan,
     *,
-    raise_errors: bool = False,
+    plan: EpochPlan,
     after_step: Callable[[], object] | None = None,
-) -> Omissions:
+) -> EpochOutcome:
     """Take the plan's steps, also on empty batches. The global random generators are left as they were.
 
     Args:
-        dataset: has a length, and ``dataset[index]`` is ``(inputs, target)``.
-        raise_errors: whether to raise a sample's exception instead of omitting the sample, which is not private.
+        draw_batch: returns the records of each unit in a new Poisson batch.
+        reader: must not have read a unit yet.
 
     Raises:
         OperatorError: a BatchNorm layer is not frozen.
     """
 
     def sample_loss(inputs: Nested, target: Nested) -> Tensor:
-        return loss_fn(model(inputs), target)
+        return loss_fn(_run_model(model, inputs), target)
 
     loss_owner = getattr(loss_fn, "__self__", None)  # of a bound method
     snapshot = ModuleSnapshot(model, loss_fn, loss_owner)
     batch_size = plan.rate * plan.rows
-    clipper = SampleClipper(model, sample_loss, snapshot, batch_size=batch_size, raise_errors=raise_errors)
+    clipper = SampleClipper(model, sample_loss, snapshot, batch_size=batch_size)
     parameters = clipper.parameters
-    reader = _SampleReader(dataset, raise_errors=raise_errors)
     rng = SecureRandom()
+    failed = FailedUnits(batch_size=batch_size, noise=plan.noise, rng=rng)
     used = 0
 
     for _ in range(plan.steps):
         require_frozen_batch_norm(model)
-        indices = rng.poisson_sample(len(dataset), plan.rate)
+        reader.snapshot.save()
+        filled_before = reader.filled_units
         with seeded(secret_seed(), parameters[0].device), torch.enable_grad():
-            samples = map(reader.read, indices.tolist())
-            totals, losses = clipper.clip_and_sum_samples(samples)
+            totals, losses = clipper.clip_and_sum_units(map(reader.read, draw_batch()))
+        snapshot.restore()  # a unit without samples may have written to the model
+        failed.add_step(reader.filled_units - filled_before - len(losses))
         used += len(losses)
 
         # Also for unused parameters: without a gradient, an optimizer skips momentum, which would reveal their use.
@@ -94,30 +141,32 @@ def train_epoch(
         if after_step is not None:
             after_step()
 
-    return Omissions(used=used, omitted=clipper.omitted, first_error=reader.first_error or clipper.first_error)
+    first_error = reader.first_error or clipper.first_error
+    return EpochOutcome(drawn=reader.units, used=used, omitted=clipper.omitted, first_error=first_error, failed=failed)
+
+
+def _to_batch(sample: Any) -> Sample:
+    if not isinstance(sample, tuple | list) or len(sample) != 2:  # a tensor with two rows would unpack too
+        raise TypeError(
+            f"a sample is a {type(sample).__name__}; yield (inputs, target), or return a list of pairs"
+        )
+    inputs, target = sample
+    if isinstance(inputs, Mapping):  # such as a tokenizer's result
+        inputs = dict(inputs)
+    return default_collate([inputs]), default_collate([target])
+
+
+def _run_model(model: nn.Module, inputs: Nested) -> Any:
+    """A dictionary becomes keyword arguments, if ``forward`` takes those."""
+    if not isinstance(inputs, dict):
+        return model(inputs)
+    try:
+        inspect.signature(model.forward).bind(**inputs)
+    except (TypeError, ValueError):
+        return model(inputs)
+    return model(**inputs)
 
 
 def _clear_gradients(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     model.zero_grad(set_to_none=True)
     optimizer.zero_grad(set_to_none=True)
-
-
-class _SampleReader:
-    """Reads each sample alone: in a batch, one could change the dtype of the others, or make them unreadable."""
-
-    def __init__(self, dataset: Any, *, raise_errors: bool) -> None:
-        self._dataset = dataset
-        self._raise_errors = raise_errors
-        self.first_error: Exception | None = None
-
-    def read(self, index: int) -> Sample | None:
-        """Return a batch of one sample, or None if the sample is unreadable."""
-        try:
-            inputs, target = self._dataset[index]
-            return default_collate([inputs]), default_collate([target])
-        except Exception as error:  # a user's code may raise anything
-            if self._raise_errors or isinstance(error, OUT_OF_MEMORY):
-                raise
-            if self.first_error is None:
-                self.first_error = error
-            return None

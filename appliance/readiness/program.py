@@ -41,7 +41,9 @@ from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.log_levels import errors_only
 from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.task_types.registry import task_type
+from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.programs import program
+from appliance.trainer.units.listing import list_units
 
 _OWN_WEIGHTS = "this trial had no access to the study's initial model, and used the code's own weights instead"
 _UNCHANGED_WARNING = (
@@ -61,6 +63,7 @@ def dry_run_program(
     setup = _set_up_site(config, study)
     is_script = task_type(study.task).runner_module is None  # a ClientApp has a new process for each message
     label = "" if is_command else f"{config.node}, dry run"
+    unit_lines = _check_units(config, study) if study.is_private_script else []
     uses_terminal = is_command and is_interactive()
 
     with (
@@ -99,10 +102,12 @@ def dry_run_program(
 
     size = format_size(len(model))
     lines = report_rows("python", [escape_unprintable(site.settings.python)])
+    lines += unit_lines
     lines += report_rows("device", textwrap.wrap(escape_unprintable(site.device), 66))
     lines += report_rows("model", [f"{size} per update"])
+    noun = "units, by the noisy count" if study.is_private_script else "samples"
     metric = _choose_metric(study, evaluation.metric_names)
-    lines += report_rows("one round", _describe_round(update, before, metrics, metric))
+    lines += report_rows("one round", _describe_round(update, before, metrics, metric, noun=noun))
     lines += report_rows("restart", textwrap.wrap(restart, 66))
     lines += _report_weights(study, model, update, base)
 
@@ -121,6 +126,15 @@ def dry_run_program(
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+def _check_units(config: Config, study: Study) -> list[str]:
+    """Return the report's lines on a private script's units. Raises OperatorError if they are too few."""
+    units = list_units(find_data(study, config.data), study.task.data)
+    training = len(units.training.units)
+    require_enough_units(study, training, units.unit)
+    counts = f"{training:,} for training and {len(units.validation.units):,} for validation, one for each {units.unit}"
+    return report_rows("units", textwrap.wrap(counts, 66))
 
 
 def _set_up_site(config: Config, study: Study) -> SiteSetup:
@@ -153,7 +167,7 @@ def _report_unchanged_weights(model: bytes) -> list[str]:
 def _report_privacy(config: Config, study: Study, update: Submission | None) -> list[str]:
     lines = []
     if study.is_private_script:
-        lines += report_rows("privacy", ["DP-SGD, on a temporary ledger; the number of samples has noise"])
+        lines += report_rows("privacy", ["DP-SGD, on a temporary ledger"])
         has_budget = find_budget(study.task.data, config.data) is not None
         if has_budget and (shortage := find_budget_shortage(study, config)):
             lines.append(format_warning(f"{shortage}."))
@@ -174,12 +188,12 @@ def _choose_metric(study: Study, names: Sequence[str]) -> MetricSpec:
 
 
 def _describe_round(
-    update: Submission | None, before: Metrics | None, after: Metrics | None, metric: MetricSpec
+    update: Submission | None, before: Metrics | None, after: Metrics | None, metric: MetricSpec, *, noun: str
 ) -> list[str]:
     """Return the report's lines on a round. ``update`` is None if this site only evaluates."""
     parts = []
     if update is not None:
-        parts.append(f"trained on {update.result.samples} samples")
+        parts.append(f"trained on {update.result.samples} {noun}")
 
     def format_value(metrics: Metrics) -> str:
         value = metric.get_value(metrics)

@@ -112,9 +112,14 @@ class SiteData(DataSource):
             return super().convert(value, param, ctx)
 
         is_for_other_machine = os.path.isabs(text) and not os.path.exists(text)
-        if not os.path.isdir(text) and not is_for_other_machine:
+        has_arrays = os.path.isfile(text) and text.endswith((".npz", ".npy"))
+        if not os.path.isdir(text) and not has_arrays and not is_for_other_machine:
             problem = "is not a directory" if os.path.exists(text) else "does not exist"
-            self.fail(f"{text!r} {problem}; give a directory, digits, mnist:PATH, table:FILE or images:DIR", param, ctx)
+            self.fail(
+                f"{text!r} {problem}; give a directory, an .npz file, digits, mnist:PATH, table:FILE or images:DIR",
+                param,
+                ctx,
+            )
         return Data().source, Path(text)
 
 

@@ -33,10 +33,12 @@ from appliance.site.work_orders import Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.programs.bootstrap import start_up_marker
+from appliance.trainer.programs.closed_dataset import find_trial_boundary
 from appliance.trainer.programs.echo import LineEcho
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.script_end import MIN_LIMIT_S
 from appliance.trainer.programs.site_settings import SiteSettings
+from appliance.trainer.units.server import ScriptLedger
 
 POLL_INTERVAL_S = 0.05
 FAILURE_EXIT_TIMEOUT_S = 1.0
@@ -78,6 +80,7 @@ class ProgramSite:
             data=find_data(study, setup.datasets), machine=setup.machine, code_dir=setup.code_dir
         )
         self._study = study
+        self._trial_boundary = find_trial_boundary(self.settings, study.task.data, setup.datasets, folder)
         self._bundle = bundle
         self._name = setup.name
         self._label = setup.label if label is None else label
@@ -303,7 +306,9 @@ class ProgramSite:
 
     def _start_program(self) -> Program:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
+        self._program.trial_boundary = self._trial_boundary
         self._program.variables[SIMULATION_VARIABLE] = "1"
         echo = None if self._uses_terminal else LineEcho(self._label)
-        self._program.start_training(self.workspace, self._folder / SOCKET, echo, self._account.begin)
+        ledger = ScriptLedger(count=self._account.count, begin=self._account.begin)
+        self._program.start_training(self.workspace, self._folder / SOCKET, echo, ledger)
         return self._program

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from appliance.aggregation.script_metadata import digest_value
 from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
 from appliance.common.layer_patterns import LayerPatterns
+from appliance.site import units
 from appliance.site.client import Site
 from appliance.site.data_check import await_data_check
 from appliance.site.payloads import to_count
@@ -37,9 +38,12 @@ PROGRESS_INTERVAL_S = 0.25
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptArguments:
-    """The arguments that ``federate`` and ``federate_trainer`` share."""
+    """The arguments that ``federate`` and ``federate_trainer`` share.
 
-    train_samples: int
+    ``train_samples`` is None for a script that gets its site's privacy units, instead of reading the dataset.
+    """
+
+    train_samples: int | None
     val_samples: int | None
     keep: Sequence[Any]
     local: LayerPatterns
@@ -65,7 +69,6 @@ class FederatedLoop:
     ) -> None:
         """``trainer_state`` has further objects to keep, by name. Raises OperatorError."""
         self._module = ScriptModule(model, arguments.local, arguments.shared)
-        self._train_samples = to_count("train_samples", arguments.train_samples)
         self._schedule = schedule
         self._notices = notices
         self._script = replace(
@@ -88,7 +91,9 @@ class FederatedLoop:
             keep=arguments.keep,
             ranks=self._ranks,
             notices=notices,
+            takes_units=arguments.train_samples is None,
         )
+        self._train_samples = self._count_training_samples(arguments)
         own_state = {
             "start": self._start,
             "evaluator": self._evaluator,
@@ -165,6 +170,22 @@ class FederatedLoop:
         for name in names:
             self._ranks.broadcast_tensor(tensors[name])
         self._start.refresh_copies()
+
+    def _count_training_samples(self, arguments: ScriptArguments) -> int:
+        if arguments.train_samples is not None:
+            return to_count("train_samples", arguments.train_samples)
+        if arguments.val_samples is not None:
+            raise OperatorError("train_samples is missing: give the size of the training set, which weights its update")
+
+        try:
+            self._add_dataset_warnings()
+        except OperatorError as error:
+            raise error.with_further_remedy("if the script reads its data itself, pass train_samples") from None
+        return units.count_training_units()
+
+    def _add_dataset_warnings(self) -> None:
+        for number, text in enumerate(units.summarize().warnings):
+            self._notices.add(f"units-{number}", text)
 
     def _remember_work(self, round_: Round) -> None:
         """Let a subclass note a work whose model is loaded."""

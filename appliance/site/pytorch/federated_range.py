@@ -9,7 +9,7 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
-from appliance.site.private_rounds import is_private_process
+from appliance.common.private_process import is_private_process
 from appliance.site.pytorch.evaluation import Evaluate
 from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
 from appliance.site.pytorch.membership import find_membership
@@ -23,7 +23,7 @@ def federate(
     model: nn.Module,
     evaluate: Evaluate | None = None,
     *,
-    train_samples: int,
+    train_samples: int | None = None,
     val_samples: int | None = None,
     keep: Sequence[Any] = (),
     epochs: int | range | None = None,
@@ -51,8 +51,8 @@ def federate(
     In a study, each round loads and evaluates the global model, yields its epochs or steps, and submits the weights.
     After the loop, ``model`` is the latest global model. Outside a study, the loop trains alone, and evaluates after
     each epoch, or after each twentieth of the steps. In a private study, the body must train with ``train_private``,
-    and the metrics stay at the site. Such a study rejects ``steps``, ``local``, ``same``, ``personal_epochs``,
-    ``after_load`` and ``shared``. For the exact rules, see docs/reference/training-programs.md.
+    and the metrics stay at the site. Such a study rejects the sizes, ``steps``, ``local``, ``same``,
+    ``personal_epochs``, ``after_load`` and ``shared``. For the exact rules, see docs/reference/training-programs.md.
 
     Args:
         model: The network to train. The global weights are loaded into it in place. All members get the initial
@@ -62,7 +62,9 @@ def federate(
             arguments, and is called for each global model, in evaluation mode. Without it, the study has no metrics.
             To get a classifier's pooled AUROC, return ``logits`` and ``targets`` with a row for each sample.
             See docs/reference/metrics.md#scores-of-a-script.
-        train_samples: The size of this site's training set, which weights its update.
+        train_samples: The size of this site's training set, which weights its update. Omit it and ``val_samples``
+            in a script with ``train_private``: the site then counts its privacy units, and ``evaluate`` takes an
+            iterable with the ``Records`` of each validation unit.
         val_samples: The size of this site's validation set, which weights its metrics. ``evaluate`` requires it.
         keep: The objects whose state must survive a pause or a restart, such as the optimizer and the scheduler. Each
             is a dictionary, a ``torch.Generator``, or has ``state_dict`` and ``load_state_dict``. The state is saved

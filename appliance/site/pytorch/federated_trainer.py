@@ -8,7 +8,7 @@ from typing import Any
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
-from appliance.site.private_rounds import is_private_process
+from appliance.common.private_process import is_private_process
 from appliance.site.pytorch.federated_loop import ScriptArguments
 from appliance.site.pytorch.hugging_face_callback import HuggingFaceHooks
 from appliance.site.pytorch.lightning_callback import LightningHooks

@@ -2,24 +2,34 @@
 
 import functools
 import logging
-from collections.abc import Callable
-from numbers import Integral
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from appliance.common.errors import OperatorError
-from appliance.dp_sgd.epoch import EpochPlan, Omissions, train_epoch
-from appliance.site.private_rounds import is_private_process
+from appliance.common.private_process import UPGRADE_STEP, is_private_process
+from appliance.dp_sgd.epoch import EpochOutcome, EpochPlan, MakeSamples, UnitReader, train_epoch
+from appliance.dp_sgd.noise_alone import NoiseAloneError
+from appliance.dp_sgd.secure_random import SecureRandom
+from appliance.site import units
 from appliance.site.pytorch import private_rules
 from appliance.site.pytorch.notices import Notices, is_simulated, print_line
 from appliance.site.pytorch.private_round import PrivateRound
+from appliance.site.pytorch.private_state import drawing_with_probe
 from appliance.site.pytorch.script_module import unwrap
+from appliance.site.records import Records
 
 LossFunction = Callable[[Any, Any], Tensor]
+_Draw = Callable[[], Iterable[Any]]
 
-_OMISSIONS = "train_private omits samples that can't be read, or have no finite gradient"
+_OMISSIONS = "train_private omits samples that can't be made, or have no finite gradient"
+_NO_SAMPLES = "make_samples has yielded no sample for any unit of this epoch"
+_CANCELLING_WEIGHTS = (
+    'The class weights of loss_fn have no effect on a batch of one sample with reduction="mean"; use reduction="sum".'
+)
 
 log = logging.getLogger(__name__)
 
@@ -37,43 +47,53 @@ class _Loss(nn.Module):
 
 
 def train_private(
-    model: nn.Module, optimizer: Optimizer, train_set: Any, loss_fn: LossFunction, *, batch_size: int
+    model: nn.Module,
+    optimizer: Optimizer,
+    make_samples: Callable[[Records], Iterable[tuple[Any, Any]]],
+    loss_fn: LossFunction,
+    *,
+    batch_size: int,
+    scheduler: LRScheduler | None = None,
 ) -> None:
-    """Train one epoch with DP-SGD. Call it once for each epoch that ``federate`` yields.
+    """Train one epoch with DP-SGD on the site's privacy units. Call it once for each epoch that ``federate`` yields.
 
     ```python
-    loss_fn = nn.functional.cross_entropy
-    keep = [optimizer]
-    for epoch in federate(model, train_samples=900, keep=keep, epochs=10):
-        train_private(model, optimizer, train_set, loss_fn, batch_size=64)
+    def make_samples(records):
+        for image, label in zip(records["images"], records["labels"]):
+            yield torch.tensor(image) / 255, int(label)
+
+    for epoch in federate(model, keep=[optimizer], epochs=10):
+        train_private(model, optimizer, make_samples, loss_fn, batch_size=64)
     ```
 
-    In a study with ``privacy.epsilon``, the site's ledger sets the noise. Anywhere else, the call clips each sample's
-    gradient, and adds no noise. It returns nothing, because a training loss would not be private.
-    See docs/guides/differential-privacy.md#make-your-own-network-private.
+    The site draws the units, and all samples of one unit are clipped together. In a study with ``privacy.epsilon``, the
+    site's ledger sets the noise. Anywhere else, the call adds no noise. It returns nothing, because a training loss
+    would not be private. See docs/reference/private-scripts.md.
 
     Args:
         model: The network that you have passed to ``federate``.
         optimizer: The optimizer of the network's parameters. It takes one step for each batch.
-        train_set: A map-style dataset, in which ``train_set[i]`` is one sample's ``(inputs, target)``.
-        loss_fn: Is called as ``loss_fn(model(inputs), target)`` on a batch of one sample, and returns one number.
-        batch_size: The mean size of a batch. In a private study, it must equal ``training.batch_size``.
+        make_samples: Takes the ``Records`` of one unit, and yields any number of ``(inputs, target)``, without a batch
+            axis. It must keep nothing from one unit for another.
+        loss_fn: Is called as ``loss_fn(model(inputs), target)`` on a batch of one sample, and returns one number. If
+            ``inputs`` is a dictionary whose keys ``forward`` takes, the call is ``model(**inputs)``.
+        batch_size: The mean number of units in a batch. In a private study, it must equal ``training.batch_size``.
+        scheduler: A scheduler that steps after each batch. It must be in ``keep``. See ``steps_per_epoch``.
 
     Raises:
-        OperatorError: The model, the optimizer, the loss or the dataset can't be used with DP-SGD, or a private study
-            makes the call outside the loop of ``federate``.
+        OperatorError: The model, the optimizer or the loss can't be used with DP-SGD, most units give no gradient, or a
+            private study makes the call outside the loop of ``federate``.
     """
     attempt = PrivateRound.current
     if attempt is not None:
         with attempt.call():
-            network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
-            attempt.check_arguments(network, optimizer, len(train_set), batch_size)
-            loss = _Loss(loss_fn)
-            attempt.loss_modules = loss.named
-            omissions = train_epoch(network, optimizer, train_set, loss, attempt.plan)
-            if is_simulated():  # on a node, crafted weights could make all samples fail but one
-                _require_gradients(omissions)
-            _add_notices(attempt.notices, train_set, omissions)
+            network = _check_arguments(model, optimizer, loss_fn, batch_size)
+            _require_function(make_samples)
+            attempt.check_arguments(network, optimizer, scheduler, batch_size)
+            attempt.named_modules = private_rules.find_modules(loss_fn) + private_rules.find_modules(make_samples)
+            draw: _Draw = functools.partial(units.draw_batch, batch_size)
+            outcome = _train(network, optimizer, draw, make_samples, loss_fn, plan=attempt.plan, scheduler=scheduler)
+            _judge_privately(outcome, attempt.notices)
         return
 
     if is_private_process():
@@ -81,59 +101,117 @@ def train_private(
             "in a private study, train_private runs only in the loop of federate, which charges the site's ledger",
             remedy="remove the call before or after the loop",
         )
-    network = _check_arguments(model, optimizer, train_set, loss_fn, batch_size)
-    _announce_no_noise()
+    network = _check_arguments(model, optimizer, loss_fn, batch_size)
+    _announce("train_private clips the gradients, but adds no noise: this run is not in a study with privacy.epsilon.")
 
-    rows = max(1, len(train_set))
-    plan = EpochPlan(steps=max(1, round(rows / batch_size)), rate=min(1.0, batch_size / rows), rows=rows, noise=0.0)
-    omissions = train_epoch(network, optimizer, train_set, _Loss(loss_fn), plan)
-    _require_gradients(omissions)
-    if omissions.omitted:
-        log.warning("%s", _OMISSIONS, exc_info=omissions.first_error)
+    dataset: Any = make_samples
+    if _is_dataset(dataset):
+        plan = _plan_without_noise(len(dataset), batch_size)
+        draw, make_samples = _treat_as_units(dataset, plan.rate)
+    else:
+        _require_function(make_samples)
+        plan = _plan_without_noise(units.count_training_units(), batch_size)
+        draw = functools.partial(units.draw_batch, batch_size)
+
+    outcome = _train(network, optimizer, draw, make_samples, loss_fn, plan=plan, scheduler=scheduler)
+    _require_gradients(outcome)
+    if outcome.omitted:
+        log.warning("%s", _OMISSIONS, exc_info=outcome.first_error)
 
 
-def _check_arguments(
-    model: nn.Module, optimizer: Optimizer, train_set: Any, loss_fn: LossFunction, batch_size: int
-) -> nn.Module:
+def _check_arguments(model: nn.Module, optimizer: Optimizer, loss_fn: LossFunction, batch_size: int) -> nn.Module:
     """Return the model without its wrappers. A run alone has the same rules, so that the author learns them early."""
     if not isinstance(model, nn.Module):
         raise OperatorError(f"train_private needs a torch.nn.Module, and got a {type(model).__name__}")
-    if not isinstance(batch_size, Integral) or batch_size < 1:
-        raise OperatorError(f"batch_size is {batch_size!r}: give a whole number of samples, at least 1")
+    units.require_batch_size(batch_size)
 
     network = unwrap(model)
     private_rules.check_single_process()
     private_rules.check_model(network)
     private_rules.check_optimizer(optimizer, network)
     private_rules.check_loss(loss_fn, network)
-    private_rules.check_dataset(train_set)
+    if private_rules.has_cancelling_weights(loss_fn):
+        _announce(_CANCELLING_WEIGHTS)
     return network
 
 
-def _require_gradients(omissions: Omissions) -> None:
-    if not omissions.omitted or omissions.used:
+def _require_function(make_samples: object) -> None:
+    if not callable(make_samples):
+        what = f"a {type(make_samples).__name__} that the script has built"
+        raise private_rules.refuse(what, "one unit may have changed all of its samples", UPGRADE_STEP)
+
+
+def _is_dataset(value: object) -> bool:
+    return hasattr(value, "__getitem__") and hasattr(value, "__len__") and not callable(value)
+
+
+def _treat_as_units(dataset: Any, rate: float) -> tuple[_Draw, MakeSamples]:
+    """Return how to draw from a script's own dataset, and how to read it. Only a run without noise accepts one."""
+    _announce(f"A study with privacy.epsilon refuses the script's own dataset: {UPGRADE_STEP}.")
+    rng = SecureRandom()
+    return lambda: rng.poisson_sample(len(dataset), rate).tolist(), lambda index: [dataset[index]]
+
+
+def _plan_without_noise(count: int, batch_size: int) -> EpochPlan:
+    if not count:
+        raise OperatorError("the training set has no units", remedy="check the dataset's path and its privacy unit")
+    return EpochPlan(steps=units.count_steps(count, batch_size), rate=min(1.0, batch_size / count), rows=count, noise=0)
+
+
+def _train(
+    network: nn.Module,
+    optimizer: Optimizer,
+    draw: _Draw,
+    make_samples: MakeSamples,
+    loss_fn: LossFunction,
+    *,
+    plan: EpochPlan,
+    scheduler: LRScheduler | None,
+) -> EpochOutcome:
+    reader = UnitReader(make_samples, private_rules.find_modules(make_samples))
+    if is_simulated():  # on a node, a refusal would depend on the drawn units
+        draw = drawing_with_probe(draw, reader)
+    after_step = None if scheduler is None else scheduler.step
+    return train_epoch(network, optimizer, draw, reader, _Loss(loss_fn), plan=plan, after_step=after_step)
+
+
+def _judge_privately(outcome: EpochOutcome, notices: Notices) -> None:
+    """Tell this site's operator the cause. Only the noisy count may fail a round, which other sites see."""
+    if is_simulated():
+        _require_gradients(outcome)
+
+    if outcome.omitted:
+        log.warning("%s", _OMISSIONS, exc_info=outcome.first_error)
+        notices.add("omitted-samples", f"{_OMISSIONS}. The script's log has the first error")
+    elif outcome.drawn and not outcome.used:
+        notices.add("no-samples", f"{_NO_SAMPLES}, so this site adds only noise. Run p2pfl-node check")
+    outcome.failed.check()
+
+
+def _require_gradients(outcome: EpochOutcome) -> None:
+    """Raise OperatorError with the cause unless most units have given a gradient, or are without samples."""
+    if outcome.drawn and not outcome.used and not outcome.omitted:
+        raise OperatorError(_NO_SAMPLES, remedy="check its conditions against the records")
+    if not outcome.omitted:
         return
 
-    error = omissions.first_error
-    cause = "none is finite" if error is None else f"{type(error).__name__}: {error}"
+    extent = "no sample has given a gradient"
+    if outcome.used:
+        try:
+            outcome.failed.check()
+        except NoiseAloneError:
+            extent = "most units have given no gradient"
+        else:
+            return
+
+    error = outcome.first_error
+    cause = "it is not finite" if error is None else f"{type(error).__name__}: {error}"
     raise OperatorError(
-        f"no sample has given a gradient ({cause}); train_set[i] must be (inputs, target), and "
+        f"{extent} ({cause}); make_samples must yield (inputs, target), and "
         "loss_fn(model(inputs), target) must be one finite number for a batch of one sample"
     ) from error
 
 
-def _add_notices(notices: Notices, train_set: Any, omissions: Omissions) -> None:
-    if omissions.omitted:
-        log.warning("%s", _OMISSIONS, exc_info=omissions.first_error)
-        notices.add("omitted-samples", f"{_OMISSIONS}. The script's log has the first error")
-    if private_rules.has_subset(train_set):
-        notices.add(
-            "subset",
-            "the training set is a Subset. If it comes from random_split, one more row moves other rows between the "
-            "sets, which the guarantee does not cover. Choose each row's set from that row alone, as by its ID's hash",
-        )
-
-
 @functools.cache
-def _announce_no_noise() -> None:
-    print_line("train_private clips the gradients, but adds no noise: this run is not in a study with privacy.epsilon.")
+def _announce(line: str) -> None:
+    print_line(line)

@@ -10,9 +10,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from appliance.common.errors import OperatorError, PrivacyError
+from appliance.common.private_process import UPGRADE_STEP
 from appliance.protocol.model_metadata import FINAL_EVALUATION
 from appliance.site import private_rounds
-from appliance.site.private_rounds import Grant, PrivateSite
+from appliance.site.channel_messages import Grant
+from appliance.site.private_rounds import PrivateSite
 from appliance.site.pytorch import private_rules
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation
 from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
@@ -22,6 +24,8 @@ from appliance.site.pytorch.notices import Notices, is_simulated, print_line
 from appliance.site.pytorch.private_round import PrivateRound
 from appliance.site.pytorch.private_rules import refuse
 from appliance.site.pytorch.schedules import Schedule
+from appliance.site.script_channel import require_channel
+from appliance.site.units import Placeholder
 from appliance.site.work import Work
 from appliance.tensors.module_snapshot import ModuleSnapshot
 
@@ -37,7 +41,7 @@ class PrivateLoop(FederatedLoop):
         self, model: nn.Module, evaluate: Evaluate | None, arguments: ScriptArguments, schedule: Schedule
     ) -> None:
         """Raises OperatorError, so that a refused script does not even send an initial model."""
-        private_rounds.require_ledger()
+        require_channel()
         private_rules.check_single_process()
         _check_arguments(arguments, schedule)
         if isinstance(model, nn.Module):  # a lazy module would fail below, with another cause
@@ -46,16 +50,17 @@ class PrivateLoop(FederatedLoop):
 
         root = self._module.root
         private_rules.check_kept(arguments.keep)
-        self._optimizers = [each for each in arguments.keep if isinstance(each, Optimizer)]
-        if not self._optimizers:
+        self._keep = arguments.keep
+        optimizers = [each for each in arguments.keep if isinstance(each, Optimizer)]
+        if not optimizers:
             raise OperatorError(
                 "a private study needs the optimizer in keep", remedy="pass keep=[optimizer] to federate"
             )
-        for optimizer in self._optimizers:
+        for optimizer in optimizers:
             private_rules.check_optimizer(optimizer, root)
         self._evaluate = evaluate
         self._has_evaluated = False
-        self._loss_modules: list[nn.Module] = []
+        self._named_modules: list[nn.Module] = []
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:  # noqa: ARG002 - no steps
         private_rules.check_untrained(self._module.root)  # only here does the model become the initial model
@@ -78,6 +83,10 @@ class PrivateLoop(FederatedLoop):
         if store is not None:
             store.remove_all()
 
+    def _count_training_samples(self, _: ScriptArguments) -> int:
+        """Return 0: each grant has the noisy number, which only the ledger may give."""
+        return 0
+
     def _check_work(self, work: Work) -> None:
         """Accept all work: a process with a ledger gets only that of its own study."""
 
@@ -94,15 +103,17 @@ class PrivateLoop(FederatedLoop):
             return
         if self._begin(work, is_inquiry=True) is None:
             return
+        if Placeholder.is_used:
+            raise OperatorError("the budget was spent when the script planned its steps, so it must start again")
+        self._add_dataset_warnings()
 
         attempt = PrivateRound(
             self._module,
-            self._optimizers,
-            functools.partial(private_rounds.begin, work, self._train_samples),
+            self._keep,
+            functools.partial(private_rounds.begin, work),
             self._notices,
             epochs=round_.epochs,
             batch_size=work.study["training"]["batch_size"],
-            train_samples=self._train_samples,
         )
         epochs = self._schedule.of_round(round_)
         for done, epoch in enumerate(epochs):
@@ -110,7 +121,7 @@ class PrivateLoop(FederatedLoop):
                 return
             with attempt.epoch():
                 yield epoch
-            self._loss_modules = attempt.loss_modules
+            self._named_modules = attempt.named_modules
             self._module.root.zero_grad()  # those of the script's own ``backward`` have no noise, and must not be kept
 
         # Saved first, because the node does not ask again for a round whose update it has.
@@ -126,7 +137,7 @@ class PrivateLoop(FederatedLoop):
     def _begin(self, work: Work, *, is_inquiry: bool = False) -> Grant | None:
         """Fail the work and return None if the ledger refuses. An exit would only make the trainer start the script."""
         try:
-            return private_rounds.begin(work, self._train_samples, is_inquiry=is_inquiry)
+            return private_rounds.begin(work, is_inquiry=is_inquiry)
         except PrivacyError as error:
             work.fail(str(error), "privacy")
         except OperatorError as error:
@@ -162,7 +173,7 @@ class PrivateLoop(FederatedLoop):
     def _undoing_changes(self) -> Iterator[None]:
         """Undo the block's changes to whatever training uses. A refusal would reveal that there was one."""
         root = self._module.root
-        snapshot = ModuleSnapshot(root, *self._loss_modules, *private_rules.find_modules(self._evaluate))
+        snapshot = ModuleSnapshot(root, *self._named_modules, *private_rules.find_modules(self._evaluate))
         trainable = [(parameter, parameter.requires_grad) for parameter in root.parameters()]
         kept = b"".join(self._kept.encode())
         try:
@@ -177,9 +188,12 @@ class PrivateLoop(FederatedLoop):
 
 
 def _check_arguments(arguments: ScriptArguments, schedule: Schedule) -> None:
+    if arguments.train_samples is not None or arguments.val_samples is not None:
+        raise refuse("train_samples= or val_samples=", "a private script never holds its dataset", UPGRADE_STEP)
+
     script = schedule.describe()
     if script.counts_steps:
-        raise refuse("steps=", "their number may reveal the number of rows", "count epochs")
+        raise refuse("steps=", "the ledger plans them", "count epochs")
     if script.personal_epochs:
         raise refuse("personal_epochs", "no budget covers them", "fine-tune the exported model at the site instead")
     if arguments.local:

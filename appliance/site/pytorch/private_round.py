@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd.epoch import EpochPlan
-from appliance.site.private_rounds import Grant
+from appliance.site.channel_messages import Grant
 from appliance.site.pytorch.notices import Notices, format_names
 from appliance.site.pytorch.script_module import ScriptModule
 from appliance.site.pytorch.tensor_checksums import plain_tensors
@@ -25,7 +25,7 @@ class PrivateRound:
 
     Attributes:
         current: the round whose epoch the script's loop is in; None outside the loop's body.
-        loss_modules: the modules that the latest call's loss function names.
+        named_modules: the modules that the functions of the latest call name.
     """
 
     current: ClassVar["PrivateRound | None"] = None
@@ -33,23 +33,22 @@ class PrivateRound:
     def __init__(
         self,
         module: ScriptModule,
-        optimizers: Sequence[Optimizer],
+        keep: Sequence[object],
         charge: Callable[[], Grant],
         notices: Notices,
         *,
         epochs: int,
         batch_size: int,
-        train_samples: int,
     ) -> None:
         """The model must be the round's global model. ``charge`` is called at most once."""
         self.notices = notices
-        self.loss_modules: list[nn.Module] = []
+        self.named_modules: list[nn.Module] = []
         self._charge = charge
         self._epochs = epochs
         self._module = module
-        self._optimizers = optimizers
+        self._keep = keep
+        self._optimizers = [each for each in keep if isinstance(each, Optimizer)]
         self._batch_size = batch_size
-        self._train_samples = train_samples
         self._expected = self._digest_tensors()
         self._calls = 0
         self._is_in_call = False
@@ -104,16 +103,16 @@ class PrivateRound:
             self._is_in_call = False
         self._expected = self._digest_tensors()
 
-    def check_arguments(self, model: nn.Module, optimizer: Optimizer, samples: int, batch_size: int) -> None:
+    def check_arguments(self, model: nn.Module, optimizer: Optimizer, scheduler: object, batch_size: int) -> None:
         if model is not self._module.root:
             raise OperatorError("train_private has got another model than federate", remedy="pass the same one to both")
         if not any(optimizer is kept for kept in self._optimizers):
             raise OperatorError(
                 "the optimizer of train_private is not in keep", remedy="pass keep=[optimizer] to federate"
             )
-        if samples != self._train_samples:
+        if scheduler is not None and not any(scheduler is kept for kept in self._keep):
             raise OperatorError(
-                "train_samples differs from the training set's length", remedy="pass len(train_set) to federate"
+                "the scheduler of train_private is not in keep", remedy="pass keep=[optimizer, scheduler] to federate"
             )
         if batch_size != self._batch_size:
             raise OperatorError(

@@ -1,4 +1,4 @@
-"""What a private script may not use, because one sample could then affect more than its own clipped gradient.
+"""What a private script may not use, because one unit could then affect more than its own clipped gradient.
 
 Each check raises OperatorError. They find honest mistakes; the review lists the rules that they can't verify.
 """
@@ -7,24 +7,18 @@ import contextlib
 import functools
 import gc
 import inspect
-import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.loss import _Loss
 from torch.optim import LBFGS, Optimizer, SparseAdam
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 
 from appliance.common.errors import OperatorError
 from appliance.common.private_process import stepped_optimizers
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
 from appliance.site.pytorch.gradient_trace import TraceHook
-
-_CLASS_WEIGHTS = ("weight", "pos_weight")
-_WEIGHTED_LOSS = re.compile(r"cross_entropy|nll_loss|margin_loss|(CrossEntropy|NLL|BCE|BCEWithLogits|Margin)Loss")
 
 
 def refuse(what: str, reason: str, remedy: str) -> OperatorError:
@@ -42,7 +36,6 @@ def check_model(model: nn.Module) -> None:
     for path, module in model.named_modules():
         if module._backward_hooks or module._backward_pre_hooks:
             raise _refuse_hook(f"the backward hook of {path or 'the model'}")
-        _check_class_weights(module)
 
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         if nn.parameter.is_lazy(tensor):
@@ -79,20 +72,11 @@ def check_loss(loss_fn: object, model: nn.Module) -> None:
     if not callable(loss_fn):
         raise OperatorError(f"loss_fn is a {type(loss_fn).__name__}: give a function of the outputs and the target")
 
-    if isinstance(loss_fn, functools.partial):
-        for name in _CLASS_WEIGHTS:
-            if loss_fn.keywords.get(name) is not None:
-                raise _refuse_class_weights(f"{name}= in loss_fn")
-
     for value in _find_values(loss_fn):
-        if name := _find_weight_keyword(value):
-            raise _refuse_class_weights(f"{name}= in loss_fn")
         if isinstance(value, nn.Parameter):
             _check_inside([value], model, "loss_fn")
         elif isinstance(value, nn.Module):
             _check_inside(value.parameters(), model, "loss_fn")
-            for module in value.modules():
-                _check_class_weights(module)
 
 
 def find_modules(function: object) -> list[nn.Module]:
@@ -100,22 +84,13 @@ def find_modules(function: object) -> list[nn.Module]:
     return [value for value in _find_values(function) if isinstance(value, nn.Module)]
 
 
-def check_dataset(dataset: Any) -> None:
-    name = type(dataset).__name__
-    is_indexed = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    if isinstance(dataset, DataLoader | IterableDataset) or not is_indexed:
-        raise refuse(f"a {name}", "it must draw each sample by its index", "pass a dataset with a length and indices")
-
-    if isinstance(dataset, Subset | ConcatDataset):
-        rows = _resolve_rows(dataset)
-        if len(set(rows)) < len(rows):
-            raise refuse(f"a {name} that repeats samples", "such a sample would count twice", "remove the oversampling")
-
-
-def has_subset(dataset: Any) -> bool:
-    if isinstance(dataset, ConcatDataset):
-        return any(has_subset(part) for part in dataset.datasets)
-    return isinstance(dataset, Subset)
+def has_cancelling_weights(loss_fn: object) -> bool:
+    """Return whether a loss divides by the sum of its batch's class weights, which cancels them for one sample."""
+    for module in find_modules(loss_fn):
+        is_weighted = isinstance(module, nn.CrossEntropyLoss | nn.NLLLoss) and module.weight is not None
+        if is_weighted and module.reduction == "mean":
+            return True
+    return False
 
 
 def check_kept(keep: Sequence[Any]) -> None:
@@ -169,33 +144,6 @@ def _check_inside(parameters: Iterable[torch.Tensor], model: nn.Module, owner: s
             )
 
 
-def _check_class_weights(module: nn.Module) -> None:
-    if not isinstance(module, _Loss) and not _find_weight_keyword(inspect.getattr_static(module, "forward")):
-        return
-    for name in _CLASS_WEIGHTS:
-        value = getattr(module, name, None)
-        if value is not None and not isinstance(value, nn.Parameter):
-            raise _refuse_class_weights(f"{name}= in {type(module).__name__}")
-
-
-def _find_weight_keyword(function: object) -> str:
-    """Return the keyword for class weights in a function that calls one of PyTorch's losses; empty if there is none."""
-    if not inspect.isfunction(function):
-        return ""
-    if function.__globals__.get("__name__", "").startswith("torch."):  # it passes on its own default, None
-        return ""
-
-    code = function.__code__
-    if not any(_WEIGHTED_LOSS.search(name) for name in code.co_names):
-        return ""
-
-    for constant in code.co_consts:
-        for name in _CLASS_WEIGHTS:
-            if isinstance(constant, tuple) and name in constant:  # the keywords of a call
-                return name
-    return ""
-
-
 def _find_values(function: object) -> list[object]:
     """Return a callable object, and the objects that it names, also through the functions that it names."""
     found = {id(function): function}
@@ -227,22 +175,8 @@ def _find_named_values(function: object) -> list[object]:
     return values
 
 
-def _resolve_rows(dataset: Any) -> list[tuple[int, int]]:
-    """Return for each sample the ID of the underlying dataset, and the sample's index there."""
-    if isinstance(dataset, Subset):
-        rows = _resolve_rows(dataset.dataset)
-        return [rows[int(index)] for index in dataset.indices]
-    if isinstance(dataset, ConcatDataset):
-        return [row for part in dataset.datasets for row in _resolve_rows(part)]
-    return [(id(dataset), index) for index in range(len(dataset))]
-
-
 def _refuse_hook(what: str) -> OperatorError:
     return refuse(what, "it sees gradients without noise", "remove it")
-
-
-def _refuse_class_weights(what: str) -> OperatorError:
-    return refuse(what, "class weights let one sample change the gradients of all others", "remove them")
 
 
 def _refuse_plateau() -> OperatorError:

@@ -45,6 +45,7 @@ class Boundary(Struct, frozen=True, kw_only=True):
         software: the interpreters, code and caches, which stay usable inside another dataset's directory.
         code_dir: the site's directory of modules, which Python must be able to list.
         allows_unconfined: whether the code may run beside other datasets if nothing can confine it.
+        confines_further: whether the process confines a child itself, for which it must list the directories.
     """
 
     dataset: DataName
@@ -60,6 +61,7 @@ class Boundary(Struct, frozen=True, kw_only=True):
     software: tuple[Path, ...] = ()
     code_dir: Path | None = None
     allows_unconfined: bool = False
+    confines_further: bool = False
 
     @property
     def is_empty(self) -> bool:
@@ -159,6 +161,7 @@ def trial_boundary(
         own_data=(*boundary.own_data, *map(Path.absolute, inputs)),
         hidden=_existing(hidden),
         read_only=_existing(read_only),
+        confines_further=study is not None and study.is_private_script,
     )
 
 

@@ -191,7 +191,8 @@ def _prepare_landlock(
     """Return the ruleset, and the additions to the process's environment."""
     exports = find_exports(set(boundary.other_data) - set(boundary.own_data))
     # The names of files may identify persons, but with one dataset the code has their rows anyway.
-    rules = LandlockRules(resolve_view(boundary, exports), hides_names=bool(boundary.other_data))
+    hides_names = bool(boundary.other_data) and not boundary.confines_further
+    rules = LandlockRules(resolve_view(boundary, exports), hides_names=hides_names)
     variables = provide_directories(rules, environment)
     variables.update(describe_closed_directory(rules, Path(cwd or os.curdir)))
     variables.update(sharing_variables(boundary.dataset, boundary.datasets))

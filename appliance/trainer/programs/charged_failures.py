@@ -3,8 +3,9 @@
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.protocol.model_metadata import TRAINING_ROUND
-from appliance.site.private_rounds import BeginRequest, Grant
-from appliance.trainer.programs.ledger_channel import Begin
+from appliance.protocol.privacy_unit import PrivacyUnit
+from appliance.site.channel_messages import BeginRequest, Grant
+from appliance.trainer.units.server import Begin
 
 MAX_FAILURES = 2
 
@@ -21,14 +22,14 @@ class ChargedFailures:
         self._charged_study = None
         failures = self._failures.setdefault(study, [])
 
-        def begin_unless_failing(request: BeginRequest) -> Grant:
+        def begin_unless_failing(request: BeginRequest, units: int, unit: PrivacyUnit) -> Grant:
             if request.kind == TRAINING_ROUND and len(failures) >= MAX_FAILURES:
                 raise OperatorError(
                     f"the script has failed {len(failures)} times after its round was charged, so it is not tried "
                     f"again, which would spend more budget. Stop the study, or restart the trainer. The last failure: "
                     f"{failures[-1]}"
                 )
-            grant = begin(request)
+            grant = begin(request, units, unit)
             if grant.steps:
                 self._charged_study = study
             return grant

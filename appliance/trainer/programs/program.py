@@ -12,31 +12,35 @@ from typing import IO
 
 import appliance
 from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED
+from appliance.common.private_process import PRIVATE_VARIABLE
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
 from appliance.system.terminal import STDERR, STDIN
 from appliance.task_types.registry import task_type
 from appliance.trainer.confinement import launch
-from appliance.trainer.confinement.boundary import prepare_directories
+from appliance.trainer.confinement.boundary import Boundary, prepare_directories
 from appliance.trainer.confinement.unit_client import UnitProcess
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.working_copies import pinned_copy_path
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap, site_customization
 from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
+from appliance.trainer.programs.closed_dataset import close_boundary, explain_failure, without_paths
 from appliance.trainer.programs.copy_on_write import describe_shared_files
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL, find_descendants
 from appliance.trainer.programs.echo import Echo
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
-from appliance.trainer.programs.ledger_channel import Begin, LedgerChannel
 from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
+from appliance.trainer.programs.script_channel import ScriptChannel
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.stacks import dump_stacks
 from appliance.trainer.programs.write_log import find_writable_files
+from appliance.trainer.units.listing import require_unit
+from appliance.trainer.units.server import ScriptLedger, UnitServer
 
 TERMINATION_TIMEOUT_S = 5.0
 
@@ -62,6 +66,8 @@ class Program:
         if packages.errors:
             raise packages.to_error(study.task)
         require_unpinned(site.data.links or {}, study.task.files)
+        if study.is_private_script:
+            require_unit(site.data, study.task.data)
 
         self.study = study
         self.variables: dict[str, str] = {}
@@ -69,12 +75,15 @@ class Program:
         self.package_versions = packages.versions
         self.dataset = site.data
         self.boundary = site.boundary
+        self.trial_boundary: Boundary | None = None
+        """Confines a private script that has no ``boundary``, because the process that starts it is confined."""
         self.may_restart = site.machine.restart_hung
         self._bundle = bundle
         self._site = site
         self._process: subprocess.Popen[bytes] | None = None
         self._log: OutputLog | None = None
-        self._ledger: LedgerChannel | None = None
+        self._server: UnitServer | None = None
+        self._channel: ScriptChannel | None = None
         self._directory = ScratchDirectory(bundle, study.task, site.code_dir, parent)
         self._code = self._directory.code
         self._pinned_copy = pinned_copy_path(parent, study)
@@ -90,11 +99,11 @@ class Program:
         """The relative paths of the study's code and pinned files."""
         return [*self._bundle.files, *self.study.task.files]
 
-    def start_training(self, workspace: Path, socket: Path, echo: Echo | None, begin: Begin | None = None) -> None:
+    def start_training(self, workspace: Path, socket: Path, echo: Echo | None, ledger: ScriptLedger | None = None) -> None:
         """Start the program that does the study's work. Its output goes to a log in ``workspace``, and to ``echo``.
 
-        With None for ``echo``, the program reads and writes this process's terminal instead. ``begin`` answers
-        a private script's requests to the ledger; without it, the script can only create an initial model.
+        With None for ``echo``, the program reads and writes this process's terminal instead. Only a private
+        script uses ``ledger``.
         """
         task = self.study.task
         for warning in self._site.node_config_warnings(task):
@@ -109,11 +118,7 @@ class Program:
                 script_arguments = [self.study.name]
             arguments = [task.options["script"], *script_arguments]
             python = ""
-
-        if self.study.is_private_script:
-            with state_errors("start a program in", workspace):
-                self._ledger = LedgerChannel(begin, bootstrap.wait_marker(self.scratch))
-            self.variables.update(self._ledger.variables)
+            self._open_channel(workspace, ledger)
 
         if echo is None:
             self.start(arguments, workspace, socket, STDERR, python=python, stdin=STDIN)
@@ -121,6 +126,17 @@ class Program:
         self._log = OutputLog(workspace, echo)
         with self._log.pipe as output:
             self.start(arguments, workspace, socket, output, python=python)
+
+    def _open_channel(self, workspace: Path, ledger: ScriptLedger | None) -> None:
+        """Every script gets one, because only its run shows whether it asks for records."""
+        is_private = self.study.is_private_script
+        assert ledger is not None or not is_private  # noqa: S101 - otherwise a bug
+        self._server = UnitServer(self.dataset, self.study.task.data, ledger if is_private else None)
+        with state_errors("start a program in", workspace):
+            self._channel = ScriptChannel(self._server, bootstrap.wait_marker(self.scratch))
+        self.variables.update(self._channel.variables)
+        if is_private:
+            self.variables[PRIVATE_VARIABLE] = "1"
 
     def start(
         self,
@@ -134,9 +150,15 @@ class Program:
     ) -> None:
         """Start a script or a module in the working directory ``workspace``, by default in the site's interpreter."""
         command = bootstrap.command(python or self._site.python, *arguments)
-        environment = program_environment(self.study, self._site, self._code, self.scratch, socket)
+        site = self._site
+        boundary = self.boundary
+        if self.study.is_private_script:
+            boundary = close_boundary(boundary or self.trial_boundary, site.data)
+            site = without_paths(site)
+
+        environment = program_environment(self.study, site, self._code, self.scratch, socket)
         environment.update(self.variables)
-        links = self._site.data.links or {}
+        links = site.data.links or {}
         with state_errors("create the dataset's links in", self._code):
             link_beside_code(self._code, links)
         with state_errors("write", workspace):
@@ -148,12 +170,11 @@ class Program:
         environment[site_customization.SHARED_FILES_VARIABLE] = shared_files
         self._link_packages()
 
-        boundary = self.boundary
         if boundary is not None:
             boundary = boundary.with_directory(self._directory.path)
 
         uses_terminal = stdin == STDIN
-        inherited = [] if self._ledger is None else [self._ledger.script_end.fileno()]
+        inherited = [] if self._channel is None else [self._channel.script_end.fileno()]
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
@@ -219,7 +240,8 @@ class Program:
         with contextlib.suppress(OSError, ValueError, TypeError):
             content = bootstrap.failure_path(self.scratch).read_bytes()
             fields = json.loads(content)  # ``bootstrap.fail`` writes a ``Failure`` as a JSON array
-            return Failure(*fields)
+            failure = Failure(*fields)
+            return explain_failure(failure) if self.study.is_private_script else failure
 
         status = self.wait(timeout_s=0) or 0
         return exit_failure(status)
@@ -230,8 +252,8 @@ class Program:
 
     def close_ledger(self) -> None:
         """Allow a private script no further round."""
-        if self._ledger is not None:
-            self._ledger.close()
+        if self._server is not None:
+            self._server.close_ledger()
 
     def close(self) -> None:
         """End the program with all of its descendants, save its output, and remove ``scratch``."""
@@ -242,6 +264,8 @@ class Program:
             self._signal_group(self._process.pid, signal.SIGKILL)  # in case the subreaper itself was killed
         self._process = None
         self.close_ledger()
+        if self._channel is not None:
+            self._channel.close()
         if self._log is not None:
             self._log.drain()
         self._directory.close()

@@ -38,7 +38,6 @@ from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.hangs import HangWatch
-from appliance.trainer.programs.ledger_channel import Begin
 from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.own_model import OwnModel
 from appliance.trainer.programs.package_versions import add_remedy
@@ -57,6 +56,7 @@ from appliance.trainer.programs.script_end import (
 )
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
+from appliance.trainer.units.server import ScriptLedger
 
 POLL_INTERVAL_S = 0.25
 EXIT_GRACE_S = 10.0
@@ -150,7 +150,7 @@ class ProgramRunner:
                 program, bundle = self.prepare(site, study)
                 data.report_packages(site, program.package_versions)
             data.follow(program, claims=before_start.claims, is_restarted=self._reloaded_study == study.digest)
-            with self._running(program, own, fcntl.LOCK_SH, self._find_ledger(study)), contextlib.ExitStack() as stack:
+            with self._running(program, own, fcntl.LOCK_SH), contextlib.ExitStack() as stack:
                 stack.callback(data.look)  # the next run could not tell which files this one has written
                 hangs = HangWatch(program, self.directory, before_start, system_clock())
                 status = self._wait(site, order, program, data, hangs)
@@ -228,22 +228,22 @@ class ProgramRunner:
             self._report_end(site, own, problem, gives_up=has_failed and is_last_attempt)
         return has_failed
 
-    def _find_ledger(self, study: Study) -> Begin | None:
+    def _find_ledger(self, study: Study) -> ScriptLedger:
         """Return what answers a private script's requests. The auxiliary process only creates initial models."""
-        if os.environ.get(AUXILIARY_VARIABLE):
-            return None
         account = ScriptAccount(self.directory / "privacy", study, self.read_datasets)
-        return self._charged_failures.limit(study.digest, account.begin)
+        if os.environ.get(AUXILIARY_VARIABLE):
+            return ScriptLedger(count=account.count, begin=None)
+        return ScriptLedger(count=account.count, begin=self._charged_failures.limit(study.digest, account.begin))
 
     @contextlib.contextmanager
-    def _running(self, program: Program, own: OwnModel, lock: int, begin: Begin | None = None) -> Iterator[None]:
+    def _running(self, program: Program, own: OwnModel, lock: int) -> Iterator[None]:
         study = program.study
         workspace = workspace_path(self.directory, study)
         with own.locked(lock), contextlib.closing(program):
             log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
             echo = LineEcho(self.output_label) if self.output_label else RawEcho()
             was_interrupted = bool(own.find_interruption())
-            program.start_training(workspace, self.socket, echo, begin)
+            program.start_training(workspace, self.socket, echo, self._find_ledger(study))
             try:
                 yield
             finally:
