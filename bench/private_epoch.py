@@ -21,7 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM
-from appliance.dp_sgd.epoch import EpochPlan, train_epoch
+from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import Training
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
@@ -92,7 +92,16 @@ def prepare_script(images, labels, plan):
     model = small_cnn()
     optimizer = torch.optim.SGD(model.parameters(), LEARNING_RATE)
     dataset = TensorDataset(images, labels)
-    return lambda: train_epoch(model, optimizer, dataset, nn.CrossEntropyLoss(), plan)
+    rng = SecureRandom()
+
+    def draw_batch():
+        return rng.poisson_sample(len(dataset), plan.rate).tolist()
+
+    def run_epoch():
+        reader = UnitReader(lambda index: [dataset[index]])
+        train_epoch(model, optimizer, draw_batch, reader, nn.CrossEntropyLoss(), plan=plan)
+
+    return run_epoch
 
 
 def measure(rows, repeats):

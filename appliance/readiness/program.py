@@ -1,6 +1,7 @@
 """Tries a bundle's script or Flower app for one round."""
 
 import contextlib
+import math
 import tempfile
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -27,6 +28,7 @@ from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, Submission, create_initial_model, train_until_stepped
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.metrics import LOSS, MetricSpec, find_reported_metric
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.study import Study
@@ -42,8 +44,9 @@ from appliance.system.log_levels import errors_only
 from appliance.system.terminal import is_interactive, lending_terminal
 from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import find_data
+from appliance.trainer.privacy.accounting import full_budget_sigma
 from appliance.trainer.programs import program
-from appliance.trainer.units.listing import list_units
+from appliance.trainer.units.listing import MIN_UNITS, list_units
 
 _OWN_WEIGHTS = "this trial had no access to the study's initial model, and used the code's own weights instead"
 _UNCHANGED_WARNING = (
@@ -132,7 +135,15 @@ def _check_units(config: Config, study: Study) -> list[str]:
     """Return the report's lines on a private script's units. Raises OperatorError if they are too few."""
     units = list_units(find_data(study, config.data), study.task.data)
     training = len(units.training.units)
-    require_enough_units(study, training, units.unit)
+    count_sigma = full_budget_sigma(study) / math.sqrt(SIZES_FRACTION)
+    minimum = max(MIN_UNITS, math.ceil(count_sigma))
+    if training < minimum:
+        raise OperatorError(
+            f"this site has {training} training units, one for each {units.unit}, and at this epsilon, fewer than "
+            f"{minimum} add only noise",
+            remedy="check the dataset's path, id and privacy_unit in node.toml, or leave this site out of the study",
+        )
+
     counts = f"{training:,} for training and {len(units.validation.units):,} for validation, one for each {units.unit}"
     return report_rows("units", textwrap.wrap(counts, 66))
 

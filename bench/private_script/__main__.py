@@ -44,7 +44,10 @@ def write_sites(data, count, work):
             "train": (images[training], labels[training]),
             "validation": (images[validation], labels[validation]),
         }
-        directories.append(datasets.write(samples, work / f"site{site}"))
+        directory = datasets.write(samples, work / f"site{site}")
+        for name, (inputs, targets) in samples.items():  # a private script gets the same samples from its site
+            np.savez(directory / f"{name}.npz", images=inputs.numpy(), labels=targets.numpy())
+        directories.append(directory)
     return directories
 
 
@@ -54,8 +57,10 @@ def train_script(sites, rounds, work):
         f"--batch-size={digits_task.BATCH_SIZE}",
         f"--rounds={rounds}",
         f"--out={work}/out",
+        "--privacy-unit=index",
+        *[f"--held-out={site}/validation.npz" for site in sites],
     ]
-    commands.simulate(PROGRAMS / "train.py", sites, options)
+    commands.simulate(PROGRAMS / "train.py", [site / "train.npz" for site in sites], options)
     return (work / "out/model.safetensors").read_bytes()
 
 

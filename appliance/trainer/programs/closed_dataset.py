@@ -8,16 +8,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import DataName
-from appliance.common.private_process import UPGRADE_STEP
 from appliance.consent.privacy_limit import data_paths
 from appliance.protocol.settings import Data
 from appliance.system.file_identity import resolve
 from appliance.trainer.confinement import launch
 from appliance.trainer.confinement.boundary import Boundary, absolute_paths
-from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.site_settings import SiteSettings
-
-_SIGNS_OF_READING = ("P2PFL_DATA", "FileNotFoundError", "PermissionError")
 
 
 def without_paths(site: SiteSettings) -> SiteSettings:
@@ -73,13 +69,6 @@ def find_trial_boundary(
         software=tuple(software),
         allows_unconfined=True,
     )
-
-
-def explain_failure(failure: Failure) -> Failure:
-    """Add the upgrade step if a private script may have failed to open its dataset."""
-    if not any(sign in str(failure) for sign in _SIGNS_OF_READING):
-        return failure
-    return failure._replace(text=f"{failure.text}. A private script can't open its dataset: {UPGRADE_STEP}")
 
 
 def _find_data_variables(data: Data) -> dict[str, Path]:

@@ -13,6 +13,7 @@ from typing import NamedTuple, cast, get_args
 
 from appliance.common.data_problems import SITE_EXCEPTIONS, ExceptionType
 from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED, MissingPackageError, OperatorError
+from appliance.common.private_process import UPGRADE_STEP, is_private_process
 
 _MAX_CAUSES = 20
 _MAX_TEXT_LENGTH = 800
@@ -70,6 +71,7 @@ _DATABASE_ADVICE = (
     "or the node's state, move the database to a directory of its own, and make that the dataset's path "
     "(docs/reference/running-code.md#confinement)"
 )
+_PRIVATE_ADVICE = f"a private script can't open its dataset. If this one tries to, {UPGRADE_STEP}"
 _DENIED_DATABASE_TEXTS = ("attempt to write a readonly database", "unable to open database file")
 _MAX_NAME_LENGTH = 200
 
@@ -129,6 +131,9 @@ def advise(error: BaseException) -> str:
     if any(map(_is_download_error, causes(error))):
         return f"; {_DOWNLOAD_ADVICE}"
 
+    if is_private_process() and any(map(_may_seek_dataset, causes(error))):
+        return f"; {_PRIVATE_ADVICE}"
+
     for cause in causes(error):
         if "num_samples=0" in str(cause):  # from the sampler of a DataLoader
             return f"; {_EMPTY_DATASET_ADVICE}"
@@ -167,6 +172,12 @@ def causes(error: BaseException) -> Iterator[BaseException]:
             return
         yield cause
         cause = cause.__cause__ or cause.__context__
+
+
+def _may_seek_dataset(error: BaseException) -> bool:
+    if isinstance(error, KeyError):
+        return error.args == ("P2PFL_DATA",)
+    return isinstance(error, FileNotFoundError | PermissionError)
 
 
 def _advise_on_file(name: str) -> str:

@@ -26,7 +26,7 @@ from appliance.trainer.loading.working_copies import pinned_copy_path
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap, site_customization
 from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
-from appliance.trainer.programs.closed_dataset import close_boundary, explain_failure, without_paths
+from appliance.trainer.programs.closed_dataset import close_boundary, without_paths
 from appliance.trainer.programs.copy_on_write import describe_shared_files
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL, find_descendants
 from appliance.trainer.programs.echo import Echo
@@ -99,7 +99,9 @@ class Program:
         """The relative paths of the study's code and pinned files."""
         return [*self._bundle.files, *self.study.task.files]
 
-    def start_training(self, workspace: Path, socket: Path, echo: Echo | None, ledger: ScriptLedger | None = None) -> None:
+    def start_training(
+        self, workspace: Path, socket: Path, echo: Echo | None, ledger: ScriptLedger | None = None
+    ) -> None:
         """Start the program that does the study's work. Its output goes to a log in ``workspace``, and to ``echo``.
 
         With None for ``echo``, the program reads and writes this process's terminal instead. Only a private
@@ -240,8 +242,7 @@ class Program:
         with contextlib.suppress(OSError, ValueError, TypeError):
             content = bootstrap.failure_path(self.scratch).read_bytes()
             fields = json.loads(content)  # ``bootstrap.fail`` writes a ``Failure`` as a JSON array
-            failure = Failure(*fields)
-            return explain_failure(failure) if self.study.is_private_script else failure
+            return Failure(*fields)
 
         status = self.wait(timeout_s=0) or 0
         return exit_failure(status)
