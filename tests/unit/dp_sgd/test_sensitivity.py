@@ -9,7 +9,7 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
-from appliance.dp_sgd.epoch import EpochPlan, train_epoch
+from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
 from appliance.tensors.module_snapshot import ModuleSnapshot
 
 pytestmark = pytest.mark.slow
@@ -140,7 +140,9 @@ def test_vmap_is_used_only_where_it_gives_the_sum_of_single_samples(make_layer, 
 def run_epoch(model, dataset, noise=1.0):
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     plan = EpochPlan(steps=2, rate=1.0, rows=20, noise=noise)
-    return train_epoch(model, optimizer, dataset, nn.CrossEntropyLoss(), plan)
+    return train_epoch(
+        model, optimizer, lambda: dataset, UnitReader(lambda each: [each]), nn.CrossEntropyLoss(), plan=plan
+    )
 
 
 def test_empty_epoch_adds_fresh_noise_and_leaves_the_generators():

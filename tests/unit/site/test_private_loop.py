@@ -2,25 +2,26 @@
 
 import contextlib
 import functools
-import os
-import socket
-import threading
 
-import msgspec
+import numpy as np
 import pytest
 import safetensors.torch
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
-from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau, StepLR
+from torch.utils.data import DataLoader, TensorDataset
 
 from appliance.common.errors import OperatorError, PrivacyError
-from appliance.common.private_process import LEDGER_VARIABLE
-from appliance.protocol.settings import Privacy
+from appliance.common.private_process import CHANNEL_VARIABLE, PRIVATE_VARIABLE
+from appliance.dp_sgd.noise_alone import NoiseAloneError
+from appliance.protocol.settings import Data, Privacy
+from appliance.site.channel_messages import Grant
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import SIMULATION_VARIABLE
-from appliance.site.private_rounds import BeginReply, Grant, Refusal, request_decoder
-from p2pfl_node import federate, federate_trainer, train_private
+from appliance.site.units import Placeholder
+from appliance.trainer.programs.script_channel import ScriptChannel
+from appliance.trainer.units.server import ScriptLedger, UnitServer
+from p2pfl_node import federate, federate_trainer, steps_per_epoch, train_private
 from tests.unit.site.one_site_study import OneSiteStudy
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
@@ -28,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
 ROWS = 12
 NOISY_ROWS = 15
 STEPS = 4
+FEW_UNITS = "units-0"
 
 
 class Ledger:
@@ -38,29 +40,46 @@ class Ledger:
         self.noise = 0.0
         self.is_spent = False
 
-    def serve(self, channel):
-        with channel, channel.makefile("rb") as lines:
-            for line in lines:
-                request = request_decoder.decode(line)
-                if not request.is_inquiry:
-                    self.kinds.append(request.kind)
-                epsilon = 0.1 + self.kinds.count("train")
-                outcome = Grant(rows=NOISY_ROWS, steps=STEPS, rate=1.0, noise=self.noise, epsilon=epsilon)
-                if self.is_spent:
-                    outcome = Refusal("spent", "privacy")
-                channel.sendall(msgspec.json.encode(BeginReply(request.id, outcome)) + b"\n")
+    def count(self, *_):
+        if self.is_spent:
+            raise PrivacyError("spent")
+        return 64 * STEPS
+
+    def begin(self, request, *_):
+        self.count()
+        if not request.is_inquiry:
+            self.kinds.append(request.kind)
+        epsilon = 0.1 + self.kinds.count("train")
+        return Grant(rows=NOISY_ROWS, steps=STEPS, rate=1.0, noise=self.noise, epsilon=epsilon)
+
+
+@pytest.fixture(autouse=True)
+def connect(tmp_path_factory, monkeypatch):
+    """Serves a dataset as in a study without an epsilon, until it is called with a ledger."""
+    folder = tmp_path_factory.mktemp("data")
+    for name, count in (("train", ROWS), ("val", 5)):
+        features = np.random.default_rng(0).normal(size=(count, 3)).astype("f4")
+        np.savez(folder / name, x=features, y=np.arange(count) % 2)
+    data = Data(path=folder / "train.npz", held_out=folder / "val.npz", privacy_unit="index")
+
+    with contextlib.ExitStack() as stack:
+
+        def connect(ledger):
+            channel = ScriptChannel(UnitServer(data, "d", ledger), folder / "waits")
+            stack.callback(channel.close)
+            monkeypatch.setenv(CHANNEL_VARIABLE, channel.variables[CHANNEL_VARIABLE])
+
+        connect(None)
+        yield connect
 
 
 @pytest.fixture
-def ledger(monkeypatch):
+def ledger(connect, monkeypatch):
     ledger = Ledger()
-    inherited, served = socket.socketpair()
-    monkeypatch.setenv(LEDGER_VARIABLE, f"{inherited.fileno()}:{os.fstat(inherited.fileno()).st_ino}")
-    thread = threading.Thread(target=ledger.serve, args=(served,))
-    thread.start()
-    with inherited:
-        yield ledger
-    thread.join(10)
+    connect(ScriptLedger(count=ledger.count, begin=ledger.begin))
+    monkeypatch.setenv(PRIVATE_VARIABLE, "1")
+    monkeypatch.setattr(Placeholder, "is_used", False)
+    return ledger
 
 
 @pytest.fixture
@@ -75,10 +94,16 @@ def new_study(tmp_path_factory, monkeypatch, ledger):
     return create
 
 
+def make_samples(records):
+    return zip(torch.tensor(records["x"]), records["y"], strict=True)
+
+
+OWN_DATASET = TensorDataset(torch.ones(ROWS, 3), torch.arange(ROWS) % 2)
+
+
 class Script:
     def __init__(self):
         torch.manual_seed(0)
-        self.data = TensorDataset(torch.randn(ROWS, 3), torch.arange(ROWS) % 2)
         self.model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4).eval(), nn.Linear(4, 2))
         self.model[0].bias.requires_grad_(False)
         self.model.register_buffer("center", torch.zeros(3), persistent=False)
@@ -86,15 +111,10 @@ class Script:
         self.scheduler = StepLR(self.optimizer, 1, gamma=0.5)
 
     def loop(self, evaluate=None, **arguments):
-        defaults = {
-            "train_samples": ROWS,
-            "val_samples": 5 if evaluate else None,
-            "keep": [self.optimizer, self.scheduler],
-        }
-        return federate(self.model, evaluate, **{**defaults, **arguments})
+        return federate(self.model, evaluate, **{"keep": [self.optimizer, self.scheduler], **arguments})
 
     def train(self, **changes):
-        defaults = {"model": self.model, "optimizer": self.optimizer, "train_set": self.data, "batch_size": 64}
+        defaults = {"model": self.model, "optimizer": self.optimizer, "make_samples": make_samples, "batch_size": 64}
         train_private(**{**defaults, "loss_fn": nn.functional.cross_entropy, **changes})
 
     def run(self, study, body=None, evaluate=None):
@@ -116,7 +136,7 @@ def test_round_sends_only_weights_the_noisy_size_and_the_ledgers_epsilon(new_stu
     script = Script()
     script.optimizer.register_step_post_hook(lambda *_: steps.append(len(ledger.kinds)))
 
-    script.run(study, evaluate=lambda: {"secret": 0.625})
+    script.run(study, evaluate=lambda _: {"secret": 0.625})
 
     assert ledger.kinds == ["train", "train", "judge"]
     assert steps == [1] * STEPS + [2] * STEPS
@@ -170,7 +190,7 @@ def test_evaluate_neither_reaches_the_weights_nor_fails_the_round(new_study, not
         script.train()
         script.scheduler.step()
 
-    def evaluate():
+    def evaluate(_):
         script.model[0].bias.data.add_(1)
         script.model[1].running_mean.add_(1)
         script.model[2].weight.requires_grad_(False)
@@ -189,7 +209,7 @@ def test_evaluate_neither_reaches_the_weights_nor_fails_the_round(new_study, not
     script.run(study, body, evaluate)
 
     assert are_close(plain.final, study.final)
-    assert notices == ({"evaluate-failed"} if error else set())
+    assert notices == ({"evaluate-failed", FEW_UNITS} if error else {FEW_UNITS})
 
 
 class CountingLoss(nn.Module):
@@ -209,7 +229,7 @@ def test_loss_that_a_function_names_keeps_no_state_from_samples_or_evaluate(new_
     Script().run(
         study,
         body=lambda script: train_with_criterion(script, criterion),
-        evaluate=torch.no_grad()(lambda: {"loss": criterion(torch.ones(1, 2), torch.tensor([0])), "late": late}),
+        evaluate=torch.no_grad()(lambda _: {"loss": criterion(torch.ones(1, 2), torch.tensor([0])), "late": late}),
     )
     late = 0  # like a loop's epoch, it has no value when evaluate first runs
 
@@ -223,14 +243,14 @@ def test_loss_keeps_no_state_from_a_function_that_evaluate_calls(new_study):
     def validate():
         return {"loss": criterion(torch.ones(1, 2), torch.tensor([0]))}
 
-    Script().run(new_study(), lambda script: script.train(loss_fn=criterion), lambda: {**validate()})
+    Script().run(new_study(), lambda script: script.train(loss_fn=criterion), lambda _: {**validate()})
     assert criterion.calls == 0
 
 
 def test_loss_that_has_trained_keeps_no_state_from_evaluate(new_study):
     losses = {"main": CountingLoss()}
 
-    def evaluate():
+    def evaluate(_):
         return {"loss": losses["main"](torch.ones(1, 2), torch.tensor([0]))}
 
     Script().run(new_study([1, 2]), lambda script: script.train(loss_fn=losses["main"]), evaluate)
@@ -240,26 +260,83 @@ def test_loss_that_has_trained_keeps_no_state_from_evaluate(new_study):
 def test_failing_evaluate_fails_a_simulation(new_study, monkeypatch):
     monkeypatch.setenv(SIMULATION_VARIABLE, "1")
     with pytest.raises(ZeroDivisionError):
-        Script().run(new_study(), evaluate=lambda: 1 / 0)
+        Script().run(new_study(), evaluate=lambda _: 1 / 0)
 
 
-def test_failing_samples_fail_only_a_simulation(new_study, monkeypatch, notices):
+def test_failing_samples_stop_a_site_without_their_cause_except_in_a_simulation(new_study, monkeypatch):
     def body(script):
         script.train(loss_fn=lambda *_: 1 / 0)
 
     study = new_study()
-    Script().run(study, body)
-    assert 1 in study.models
-    assert notices == {"omitted-samples"}
+    with pytest.raises(NoiseAloneError) as raised:
+        Script().run(study, body)
+    assert list(study.models) == [0]
+    assert raised.value.__cause__ is raised.value.__context__ is None
 
     monkeypatch.setenv(SIMULATION_VARIABLE, "1")
     with pytest.raises(OperatorError, match="ZeroDivisionError"):
         Script().run(new_study(), body)
 
 
-def test_subset_gets_a_notice(new_study, notices):
-    Script().run(new_study(), lambda script: script.train(train_set=Subset(script.data, range(ROWS))))
-    assert notices == {"subset"}
+@pytest.mark.parametrize(
+    ("function", "notice"),
+    [
+        (lambda _: [], "no-samples"),
+        (lambda records: [None] if records["x"][0, 0] > 1 else make_samples(records), "omitted-samples"),
+    ],
+)
+def test_units_without_samples_and_a_few_failures_only_warn_the_site(new_study, notices, function, notice):
+    study = new_study()
+    Script().run(study, lambda script: script.train(make_samples=function))
+    assert 1 in study.models
+    assert notices == {notice, FEW_UNITS}
+
+
+def test_schedule_by_steps_continues_after_a_restart_and_ends_with_the_study(new_study):
+    rates = []
+
+    def start():
+        script = Script()
+        steps = steps_per_epoch(batch_size=64)
+        script.scheduler = OneCycleLR(script.optimizer, 0.1, epochs=3, steps_per_epoch=steps)
+        script.optimizer.register_step_post_hook(lambda optimizer, *_: rates.append(optimizer.param_groups[0]["lr"]))
+        return script
+
+    def body(script):
+        script.train(scheduler=script.scheduler)
+
+    start().run(new_study([1, 2, 3]), body)
+    uninterrupted = rates.copy()
+    rates.clear()
+
+    study = new_study([1, 2, 3])
+    with study.running():
+        first = start()
+        with contextlib.closing(first.loop(**study.arguments)) as loop:
+            next(loop)
+            body(first)
+            next(loop)
+        second = start()
+        for _ in second.loop(**study.arguments):
+            body(second)
+
+    assert rates == uninterrupted
+    assert len(set(rates)) == 3 * STEPS
+
+
+def test_steps_that_were_planned_without_a_budget_never_train(new_study, ledger):
+    ledger.is_spent = True
+    steps_per_epoch(batch_size=64)
+    ledger.is_spent = False
+    with pytest.raises(OperatorError, match="start again"):
+        Script().run(new_study())
+    assert not ledger.kinds
+
+
+def test_scripts_own_dataset_is_refused_before_a_charge(new_study, ledger):
+    with pytest.raises(OperatorError, match="upgrade"):
+        Script().run(new_study(), lambda script: script.train(make_samples=OWN_DATASET))
+    assert not ledger.kinds
 
 
 def train_and_revert(script):
@@ -290,7 +367,7 @@ BODIES = {
     "learning BatchNorm": (lambda s: (s.model.train(), s.train()), "BatchNorm"),
     "another model": (lambda s: Script().train(), "another model"),
     "another optimizer": (lambda s: s.train(optimizer=torch.optim.SGD(s.model.parameters())), "keep"),
-    "another length": (lambda s: s.train(train_set=Subset(s.data, range(3))), "train_samples"),
+    "another scheduler": (lambda s: s.train(scheduler=StepLR(s.optimizer, 1)), "scheduler"),
 }
 
 
@@ -325,6 +402,8 @@ def warm_up(script, *, steps):
 
 
 LOOPS = {
+    "train_samples=.*upgrade": lambda s: s.loop(dict, train_samples=ROWS, val_samples=5),
+    "validation units": lambda s: s.loop(dict),
     "local=": lambda s: s.loop(local=["2"]),
     "steps=": lambda s: s.loop(steps=10),
     "personal_epochs": lambda s: s.loop(epochs=3, personal_epochs=1),
@@ -367,7 +446,8 @@ def test_adagrads_initial_state_is_accepted(new_study):
 
 
 def test_child_process_without_the_ledger_is_refused(monkeypatch):
-    monkeypatch.setenv(LEDGER_VARIABLE, "0:0")
+    monkeypatch.setenv(PRIVATE_VARIABLE, "1")
+    monkeypatch.setenv(CHANNEL_VARIABLE, "0:0")
     with pytest.raises(OperatorError, match="launcher"):
         Script().loop()
 
@@ -376,40 +456,23 @@ def train_with_criterion(script, criterion):
     script.train(loss_fn=lambda outputs, target: criterion(outputs, target).sum())
 
 
-def weighted_loss(outputs, target):
-    return nn.functional.binary_cross_entropy_with_logits(outputs[:, 0], target.float(), pos_weight=torch.ones(1))
-
-
-class OwnLoss(nn.Module):
-    def __init__(self, weight=None):
-        super().__init__()
-        self.weight = weight
-
-    def forward(self, outputs, target):
-        return nn.functional.cross_entropy(outputs, target, weight=self.weight)
-
-
-def test_loss_may_use_the_keyword_weight_without_class_weights():
-    Script().train(loss_fn=OwnLoss())
-    Script().train(loss_fn=lambda outputs, _: nn.functional.linear(outputs, weight=torch.ones(1, 2)).sum())
+def test_class_weights_are_accepted_with_a_warning_if_they_cancel(capsys):
+    Script().train(loss_fn=nn.CrossEntropyLoss(torch.ones(2), reduction="sum"))
+    assert "no effect" not in capsys.readouterr().err
+    Script().train(loss_fn=nn.CrossEntropyLoss(torch.ones(2)))
+    assert "no effect" in capsys.readouterr().err
 
 
 CALLS = {
-    "pos_weight= in loss_fn": lambda s: s.train(loss_fn=lambda *pair: 2 * weighted_loss(*pair)),
-    "weight= in OwnLoss": lambda s: s.train(loss_fn=OwnLoss(torch.ones(2))),
-    "DataLoader": lambda s: s.train(train_set=DataLoader(s.data)),
-    "Subset that repeats": lambda s: s.train(train_set=Subset(s.data, [0, 1, -ROWS])),
-    "ConcatDataset that repeats": lambda s: s.train(train_set=ConcatDataset([s.data, Subset(s.data, [3])])),
-    "weight= in CrossEntropyLoss": lambda s: s.train(loss_fn=nn.CrossEntropyLoss(torch.ones(2))),
-    "pos_weight=": lambda s: train_with_criterion(s, nn.BCEWithLogitsLoss(pos_weight=torch.ones(2))),
-    "weight= in loss_fn": lambda s: s.train(loss_fn=functools.partial(nn.functional.nll_loss, weight=torch.ones(2))),
+    "DataLoader": lambda s: s.train(make_samples=DataLoader(OWN_DATASET)),
     "in loss_fn that is outside": lambda s: s.train(loss_fn=nn.Bilinear(2, 1, 1)),
     "in the optimizer that is outside": lambda s: s.train(optimizer=torch.optim.SGD(nn.Linear(1, 1).parameters())),
     "SparseAdam": lambda s: s.train(optimizer=torch.optim.SparseAdam(s.model.parameters())),
     "gradient hook": lambda s: (s.model[2].bias.register_hook(print), s.train()),
     "backward hook": lambda s: (s.model[2].register_full_backward_hook(print), s.train()),
     "batch_size": lambda s: s.train(batch_size=0),
-    "no sample": lambda s: s.train(train_set=[1, 2, 3]),
+    "no sample for any unit": lambda s: s.train(make_samples=lambda _: []),
+    "named .z.": lambda s: s.train(make_samples=lambda records: records["z"]),
 }
 
 
@@ -428,3 +491,23 @@ def test_call_trains_without_noise_alone_and_in_a_study_without_a_budget(tmp_pat
 
     assert are_close(study.final, alone.model.state_dict())
     assert not are_close(study.final, Script().model.state_dict())
+
+
+def test_study_without_a_budget_weights_by_units_and_takes_scores_for_each_sample(tmp_path):
+    def evaluate(units):
+        targets = torch.tensor([target for records in units for _, target in make_samples(records)] * 2)
+        return {"logits": torch.zeros(len(targets), 2), "targets": targets}
+
+    study = OneSiteStudy(tmp_path, [1])
+    results = []
+    wait = study.node.wait_for_result
+    study.node.wait_for_result = lambda assignment: results.append(wait(assignment)) or results[-1]
+    Script().run(study, evaluate=evaluate)
+    assert results[1].samples == ROWS
+
+
+def test_scripts_own_dataset_still_trains_without_noise():
+    script = Script()
+    for _ in script.loop(train_samples=ROWS):
+        script.train(make_samples=OWN_DATASET)
+    assert not are_close(script.model.state_dict(), Script().model.state_dict())

@@ -7,9 +7,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
+from appliance.site.channel_messages import Grant
 from appliance.site.client import Site
 from appliance.site.order_source import OrderSource
-from appliance.site.private_rounds import Grant, PrivateSite, report_locally, submit
+from appliance.site.private_rounds import PrivateSite, report_locally, submit
 from appliance.site.work import Result, Work
 from appliance.site.work_orders import WorkOrder
 from tests.unit.site.server import Node

@@ -5,17 +5,19 @@ import os
 import threading
 
 import msgspec
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from appliance.backup.ledgers import merge_ledgers
 from appliance.common.errors import OperatorError, PrivacyError, StateError
 from appliance.common.ids import compute_digest
-from appliance.common.private_process import LEDGER_VARIABLE
+from appliance.common.private_process import CHANNEL_VARIABLE
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.site import private_rounds
-from appliance.site.private_rounds import BeginRequest, Grant
+from appliance.site import private_rounds, units
+from appliance.site.channel_messages import BeginRequest, Grant, Request, send
+from appliance.site.script_channel import require_channel
 from appliance.site.work import Work
 from appliance.site.work_orders import RecordedStudy, WorkOrder, is_charged_to_ledger
 from appliance.trainer.privacy import ledger, ledger_lock
@@ -23,7 +25,8 @@ from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from appliance.trainer.privacy.ledger_entry import read_entries
 from appliance.trainer.privacy.script_account import ScriptAccount
-from appliance.trainer.programs.ledger_channel import LedgerChannel
+from appliance.trainer.programs.script_channel import ScriptChannel
+from appliance.trainer.units.server import ScriptLedger, UnitServer
 
 STUDY = Study(
     name="dp",
@@ -45,8 +48,8 @@ def quick_calibration(monkeypatch):
 
 
 def begin(directory, kind="train", *, rows=1000, recorded=(), datasets=DATASETS, is_inquiry=False):
-    request = BeginRequest(id="", kind=kind, round=5, recorded_studies=recorded, rows=rows, is_inquiry=is_inquiry)
-    return ScriptAccount(directory, STUDY, lambda: datasets).begin(request)
+    request = BeginRequest(kind=kind, round=5, recorded_studies=recorded, is_inquiry=is_inquiry)
+    return ScriptAccount(directory, STUDY, lambda: datasets).begin(request, rows, "row")
 
 
 def charged(directory):
@@ -136,9 +139,13 @@ def test_locked_ledger_grants_nothing(tmp_path, monkeypatch):
 def connect(tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
 
-        def connect(answer):
-            channel = stack.enter_context(contextlib.closing(LedgerChannel(answer, tmp_path / "waits")))
-            monkeypatch.setenv(LEDGER_VARIABLE, channel.variables[LEDGER_VARIABLE])
+        def connect(begin, count=None):
+            np.savez(tmp_path / "a.npz", x=np.arange(1000))
+            np.savez(tmp_path / "b.npz", x=np.arange(300))
+            data = Data(path=tmp_path / "a.npz", held_out=tmp_path / "b.npz", privacy_unit="index")
+            server = UnitServer(data, "rows", ScriptLedger(count=count, begin=begin))
+            channel = stack.enter_context(contextlib.closing(ScriptChannel(server, tmp_path / "waits")))
+            monkeypatch.setenv(CHANNEL_VARIABLE, channel.variables[CHANNEL_VARIABLE])
             return channel
 
         yield connect
@@ -152,38 +159,74 @@ def work(recorded=()):
 def test_script_gets_grants_and_refusals_through_its_socket(tmp_path, connect):
     connect(ScriptAccount(tmp_path, STUDY, lambda: DATASETS).begin)
     with pytest.raises(OperatorError, match="record"):
-        private_rounds.begin(work(msgspec.UNSET), 1000)
+        private_rounds.begin(work(msgspec.UNSET))
     for rounds in (1, 2):
-        assert private_rounds.begin(work(), 1000).steps
+        assert private_rounds.begin(work()).steps
         assert charged(tmp_path) == rounds
     with pytest.raises(PrivacyError):
-        private_rounds.begin(work(), 1000)
+        private_rounds.begin(work())
 
 
 def test_late_reply_does_not_count_for_the_next_request(connect):
-    channel = connect(lambda request: Grant(rows=request.rows, steps=1, rate=1.0, noise=1.0, epsilon=1.0))
-    interrupted = BeginRequest(id="old", kind="train", round=4, recorded_studies=(), rows=1)
-    channel.script_end.sendall(msgspec.json.encode(interrupted) + b"\n")
-    assert private_rounds.begin(work(), 2).rows == 2
+    channel = connect(lambda request, *_: Grant(rows=request.round, steps=1, rate=1.0, noise=1.0, epsilon=1.0))
+    send(channel.script_end, Request("old", BeginRequest(kind="train", round=4, recorded_studies=())))
+    assert private_rounds.begin(work()).rows == 5
+
+
+def test_script_gets_only_the_batches_that_are_charged(tmp_path, connect):
+    connect(ScriptAccount(tmp_path, STUDY, lambda: DATASETS).begin)
+    private_rounds.begin(work(), is_inquiry=True)
+    with pytest.raises(OperatorError, match="charged"):
+        next(units.draw_batch(1))
+
+    private_rounds.begin(work())
+    assert [records["x"].item() for records in units.draw_batch(1)] == [*range(1000)]  # at the grant's rate
+    with pytest.raises(OperatorError, match="charged"):
+        next(units.draw_batch(1))
+
+
+def test_steps_before_the_first_round_follow_the_noisy_count_of_all_rounds(tmp_path, connect, monkeypatch):
+    monkeypatch.setattr(ledger.SecureRandom, "normal", lambda _, count: np.ones(count))
+    account = ScriptAccount(tmp_path, STUDY, lambda: DATASETS)
+    connect(None, account.count)
+    steps = units.steps_per_epoch(batch_size=1)
+    assert charged(tmp_path) == 0
+
+    connect(account.begin)
+    assert private_rounds.begin(work()).rows == steps > 1000
+
+
+def test_changed_unit_is_refused(tmp_path):
+    begin(tmp_path)
+    with pytest.raises(PrivacyError, match="each row"):
+        ScriptAccount(tmp_path, STUDY, lambda: DATASETS).count(1000, "person")
+
+
+def test_validation_units_can_be_read_repeatedly_but_not_afterwards(connect):
+    connect(None)
+    with contextlib.closing(units.ValidationUnits()) as validation:
+        for _ in range(2):
+            assert [records["x"].item() for records in validation] == [*range(300)]
+    with pytest.raises(OperatorError, match="evaluate"):
+        list(validation)
 
 
 def test_run_without_an_account_is_refused(connect):
     connect(None)
     with pytest.raises(OperatorError, match="may not"):
-        private_rounds.begin(work(), 1000)
+        private_rounds.begin(work())
 
 
 def test_bug_in_the_ledger_ends_the_wait(connect, monkeypatch):
     monkeypatch.setattr(threading, "excepthook", lambda _: None)
-    channel = connect(lambda _: 1 / 0)
+    channel = connect(lambda *_: 1 / 0)
     with pytest.raises(OperatorError, match="does not respond"):
-        private_rounds.begin(work(), 1000)
+        private_rounds.begin(work())
     channel.close()
 
 
 def test_child_with_another_file_under_the_descriptor_has_no_ledger(tmp_path, monkeypatch):
     with (tmp_path / "file").open("w") as file:
-        monkeypatch.setenv(LEDGER_VARIABLE, f"{file.fileno()}:{os.fstat(file.fileno()).st_ino + 1}")
-        assert private_rounds.is_private_process()
+        monkeypatch.setenv(CHANNEL_VARIABLE, f"{file.fileno()}:{os.fstat(file.fileno()).st_ino + 1}")
         with pytest.raises(OperatorError, match="launcher"):
-            private_rounds.require_ledger()
+            require_channel()
