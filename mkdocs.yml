@@ -129,6 +129,7 @@ nav:
       - Privacy and security:
           - What studies reveal: reference/disclosure.md
           - Differential privacy reference: reference/differential-privacy.md
+          - Private scripts: reference/private-scripts.md
           - Tables with differential privacy: reference/private-tables.md
           - Threat model: reference/security.md
           - Evidence and archives: reference/evidence.md

@@ -5,6 +5,7 @@ That is the trainer or the command that has started the script. A script that ru
 
 import atexit
 import functools
+import importlib.util
 import os
 import secrets
 import socket
@@ -87,6 +88,9 @@ def _connect() -> socket.socket:
 @functools.cache
 def _start_own_server() -> socket.socket:
     """Return the socket to a child process, which serves the dataset that the environment declares."""
+    if importlib.util.find_spec("appliance.trainer") is None:
+        raise OperatorError("the standalone client can't read a dataset", remedy="install p2pfl-node instead")
+
     own_end, server_end = socket.socketpair()
     for end in (own_end, server_end):
         end.settimeout(None)

@@ -18,9 +18,9 @@ from appliance.protocol.settings import Data
 from appliance.site.records import EncodedArray, EncodedRecords
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, decode_dictionary
-from appliance.tables.errors import UnsupportedTypeError
 from appliance.tables.file_formats import open_table, read_errors
 from appliance.tables.non_data_rows import leave_out_headers
+from appliance.tables.numeric_column import UnsupportedTypeError
 from appliance.tables.private_column import PrivateColumn
 from appliance.tables.table_file import TableFile
 from appliance.tables.value_matching import normalize_value

@@ -3,10 +3,11 @@ Machine Learning").
 
 A random half of the canaries is in the training set, and the attacker guesses which from the released model. Each
 canary has its own coordinate, with its own noise, so one run gives many trials. The batch size exceeds the number of
-rows, so the steps compose to one Gaussian mechanism, for which the attack's error rates give a nearly tight bound.
+persons, so the steps compose to one Gaussian mechanism, for which the attack's error rates give a nearly tight bound.
 """
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -55,23 +56,28 @@ def audit(model_file, is_member):
 
 
 @pytest.mark.ci_cases("vmap")
-@pytest.mark.parametrize("options", [(), ("--branch",)], ids=["vmap", "one_sample_at_a_time"])
-def test_audit_stays_below_the_reported_epsilon_and_exceeds_it_without_noise(tmp_path, options):
+@pytest.mark.parametrize(
+    ("rows", "options"), [(1, ()), (1, ("--branch",)), (10, ())], ids=["vmap", "one_sample_at_a_time", "ten_rows"]
+)
+def test_audit_stays_below_the_reported_epsilon_and_exceeds_it_without_noise(tmp_path, rows, options):
     is_member = np.random.default_rng(0).random(CANARIES) < 0.5
-    members = tmp_path / "members.json"
-    members.write_text(json.dumps(is_member.tolist()))
-    (tmp_path / "site").mkdir()
+    persons = np.tile(np.flatnonzero(is_member), rows)
+    (tmp_path / "site.csv").write_text("\n".join(["person", *map(str, persons)]))
+    (tmp_path / "held_out.csv").write_text("person\n0\n")
 
     # With one site, no other site's noise hides the canaries.
+    data = ("--data", "table:site.csv", "--held-out", "held_out.csv", "--id", "person")
     privacy = ("--epsilon", EPSILON, "--batch-size", CANARIES)
-    command = cli("simulate", SCRIPT, "--data", "site", *privacy, "--out", "private", "--", members, *options)
+    command = cli("simulate", SCRIPT, *data, *privacy, "--out", "private", "--", CANARIES, *options)
     result = run_forked(command, stderr=subprocess.STDOUT, cwd=tmp_path)
     assert result.returncode == 0, result.stdout
     reported = json.loads((tmp_path / "private/results.json").read_text())["epsilon"]
     with_noise = audit(tmp_path / "private/model.safetensors", is_member)
 
     # Outside a study, the same call clips, but adds no noise.
-    subprocess.run([sys.executable, SCRIPT, members, *options, "--out", "alone.safetensors"], cwd=tmp_path, check=True)
+    variables = {"P2PFL_DATA": "site.csv", "P2PFL_HELD_OUT": "held_out.csv", "P2PFL_ID": "person"}
+    alone = [sys.executable, SCRIPT, str(CANARIES), *options, "--out", "alone.safetensors"]
+    subprocess.run(alone, cwd=tmp_path, env=os.environ | variables, check=True)
     without_noise = audit(tmp_path / "alone.safetensors", is_member)
 
     print(f"reported epsilon {reported:.2f}; lower bound {with_noise:.2f}, and {without_noise:.2f} without noise")

@@ -13,8 +13,10 @@ import statistics
 import warnings
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from appliance.protocol.settings import Data
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.private_scripts import recorded
 from tests.end_to_end.process.waiting import until
@@ -36,6 +38,12 @@ class InterruptedCluster(BundleCluster):
     def __init__(self, folder):
         super().__init__(folder, len(SITES), accept_code=True)
         self.records = folder / "records"
+        for node in self.nodes.values():
+            paths = {key: folder / "data" / f"{node.name}-{key}.npz" for key in ("path", "held_out")}
+            for path in paths.values():
+                path.parent.mkdir(exist_ok=True)
+                np.savez(path, x=np.ones(recorded.ROWS, np.float32))
+            node.reconfigure(data={"rows": Data(privacy_unit="index", **paths)})
 
     def plan_faults(self, kinds, seed):
         """Return the fault at each site and step, and tell the scripts where to wait.

@@ -3,10 +3,13 @@
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.protocol.settings import Data
+from appliance.trainer.confinement.launch import has_landlock
 from appliance.trainer.privacy.ledger_entry import read_entries
 from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.confined_code import probe
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
@@ -21,7 +24,7 @@ for work in PrivateSite().work(initial={"w": np.zeros(2)}):
     if work._defines_metrics:
         continue
     try:
-        grant = begin(work, rows=500)
+        grant = begin(work)
     except PrivacyError as error:
         work.fail(str(error), "privacy")
         continue
@@ -38,8 +41,8 @@ def cluster(tmp_path):
     with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:
         for node in cluster.nodes.values():
             table = tmp_path / f"{node.name}.csv"
-            table.write_text("age\n30\n")
-            node.reconfigure(data={"table": Data("table", table)})
+            table.write_text("\n".join(["age", *map(str, range(600))]))
+            node.reconfigure(data={"table": Data("table", table, id=False)})
         cluster.start()
         cluster.wait_leader()
         yield cluster
@@ -53,7 +56,9 @@ def charged_rounds(cluster):
 def test_study_whose_sites_all_lose_their_last_round_to_a_pause_ends_with_its_model(cluster):
     (cluster.work_dir / "train.py").write_text(SCRIPT)
     cluster.run("study", "new", "dp", "train.py", "--epsilon", "1", "--batch-size", "250", "--rounds", "2")
-    assert "temporary ledger" in cluster.run("check", "dp.toml")
+    report = cluster.run("check", "dp.toml")
+    assert "temporary ledger" in report
+    assert "one for each row" in report
     assert not charged_rounds(cluster)
 
     cluster.run("study", "start", "dp.toml")
@@ -81,3 +86,34 @@ def test_script_that_fails_after_each_charge_keeps_most_of_its_budget(cluster):
 
     until(lambda: "not tried again" in " ".join(cluster.invoke("status").stdout.split()), "the status", within_s=180)
     assert max(charged_rounds(cluster)) == 2
+
+
+@pytest.mark.skipif(not has_landlock(), reason="needs Landlock")
+def test_script_opens_no_dataset_in_check_or_in_a_round_and_check_needs_enough_units(cluster):
+    other = cluster.work_dir / "other"
+    other.mkdir()
+    (other / "rows").write_text("1")
+    for node in cluster.nodes.values():
+        table = node.config.data["table"]
+        table = replace(table, links={"link": table.path}, environment={"ROWS": str(table.path), "KEPT": "1"})
+        node.reconfigure(data={"table": table, "other": Data(path=other)})
+        cluster.run("reload", node=node.name)
+
+    opening = f"""
+assert "KEPT" in os.environ and not {{"ROWS", "P2PFL_DATA"}} & os.environ.keys()
+assert not any(".csv" in value for value in os.environ.values())
+assert not os.path.lexists("link")
+site = re.findall(r"/(node[0-9])/", os.environ["P2PFL_SITE"]) or ["node0"]
+assert not opens(f"{cluster.work_dir}/{{site[-1]}}.csv")
+assert not glob.glob("{other}/*")
+"""
+    (cluster.work_dir / "train.py").write_text("import re" + probe(hidden=[other / "rows"]) + opening + SCRIPT)
+    options = ("--data", "table", "--batch-size", "250", "--rounds", "1")
+    cluster.run("study", "new", "strict", "train.py", "--epsilon", "0.05", *options)
+    assert "add only noise" in " ".join(cluster.invoke("check", "strict.toml").stdout.split())
+
+    cluster.run("study", "new", "dp", "train.py", "--epsilon", "1", *options)
+    cluster.run("check", "dp.toml")
+    cluster.run("study", "start", "dp.toml")
+    cluster.wait_state("dp", "finished", within_s=120)
+    assert charged_rounds(cluster) == [1, 1, 1]

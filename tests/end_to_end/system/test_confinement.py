@@ -23,6 +23,9 @@ touch /root/made/node0/study.toml
 {install_script("/root/made/node0")}
 printf '[data.%s]\\npath = "%s"\\n' visits /srv/data/visits psychiatry /srv/data/psychiatry \
     loans {DATA} >>{CONFIGURATION}
+mkdir /srv/data/notes
+for number in $(seq 200); do echo $number >/srv/data/notes/$number; done
+printf '[data.notes]\\npath = "/srv/data/notes"\\nprivacy_unit = "file"\\n' >>{CONFIGURATION}
 systemctl start p2pfl-node
 """
 DROP_IN = f"/etc/systemd/system/{TRAINER}.service.d/landlock.conf"
@@ -57,8 +60,14 @@ if "P2PFL_SIMULATION" not in os.environ:
 
 model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for _ in federate(model, lambda: {"loss": 1.0}, train_samples=200, val_samples=50, keep=[optimizer], epochs=2):
-    train_private(model, optimizer, rows, torch.nn.functional.cross_entropy, batch_size=20)
+
+def make_samples(records):
+    yield torch.ones(4), int(records.files[0].content) % 2
+
+if "P2PFL_SIMULATION" not in os.environ:  # without Landlock, a command can't hide what it reads itself
+    assert not opens("/srv/data/notes/1")
+for _ in federate(model, lambda units: {"loss": len(list(units))}, keep=[optimizer], epochs=2):
+    train_private(model, optimizer, make_samples, torch.nn.functional.cross_entropy, batch_size=20)
 """
 
 
@@ -132,14 +141,14 @@ def test_task_opens_only_its_own_files(node, means):
 
 def test_private_script_uses_workers_and_is_charged_in_a_ledger_that_it_cannot_open(node, means):
     name = f"private-{means}"
-    code = probe(hidden=[LEDGER, f"{TRAINER_STATE}/privacy/visits.json"]) + PRIVATE
+    code = probe(hidden=[LEDGER, f"{TRAINER_STATE}/privacy/notes.json"]) + PRIVATE
     node.run(f"mkdir /root/{name}; cat >/root/{name}/main.py <<'END'\n{code}\nEND")
 
-    run(node, f"p2pfl-node study new {name} {name}/main.py --data visits --epsilon 8 --batch-size 20 --rounds 2")
+    run(node, f"p2pfl-node study new {name} {name}/main.py --data notes --epsilon 8 --batch-size 20 --rounds 2")
     run(node, f"p2pfl-node study start {name}.toml")
     wait_until_finished(node, name)
 
-    assert name in node.run(f"cat {TRAINER_STATE}/privacy/visits.json")
+    assert name in node.run(f"cat {TRAINER_STATE}/privacy/notes.json")
     report(f"with {means}, a private script runs torchrun and a data loader's workers, and is charged")
 
 

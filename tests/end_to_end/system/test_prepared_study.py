@@ -75,27 +75,30 @@ for epoch in federate(model, evaluate, train_samples=len(ids), val_samples=len(v
         optimizer.step()
 """
 PRIVATE_SCRIPT = """
-import os
-from pathlib import Path
+import json
 
 import torch
 from peft import LoraConfig, get_peft_model
-from torch.utils.data import TensorDataset
 
-from model import base, read
+from model import base, tokenizer
 from p2pfl_node import federate, train_private
 
 model = get_peft_model(base, LoraConfig(r=4, task_type="SEQ_CLS", target_modules=["c_attn"], fan_in_fan_out=True))
-train_set = TensorDataset(*read(Path(os.environ["P2PFL_DATA"], "train.json")))
 optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=3e-3)
+
+
+def make_samples(records):
+    for text, label in json.loads(records.files[0].content):
+        encoded = tokenizer(text, padding="max_length", max_length=16, return_tensors="pt")
+        yield {"input_ids": encoded.input_ids[0], "attention_mask": encoded.attention_mask[0]}, label
 
 
 def loss_fn(output, labels):
     return torch.nn.functional.cross_entropy(output.logits, labels)
 
 
-for epoch in federate(model, train_samples=len(train_set), keep=[optimizer], epochs=2):
-    train_private(model, optimizer, train_set, loss_fn, batch_size=64)
+for epoch in federate(model, keep=[optimizer], epochs=2):
+    train_private(model, optimizer, make_samples, loss_fn, batch_size=64)
 """
 SANDBOX = """
 import getpass, json, socket
@@ -227,8 +230,10 @@ def project(lab, tmp_path_factory):
         site.guest.run(SET_UP)
         site.write(f"{DATA}/train.json", _letters(index, 128))
         site.write(f"{DATA}/val.json", _letters(index + 10, 64))
+        site.write(f"{DATA}/0.json", _letters(index + 20, 1))
+        site.run(f"cd {DATA}; for number in $(seq 63); do cp 0.json $number.json; done")  # units of a private script
         site.run(f"chmod -R a+rX {DATA}")
-        control.hosts[site.guest.name]["p2pfl_node_data"] = {"letters": {"path": DATA}}
+        control.hosts[site.guest.name]["p2pfl_node_data"] = {"letters": {"path": DATA, "privacy_unit": "file"}}
     control.play("site.yml")
     project.at_each(f"chgrp -R {TRAINER} {DATA}; chmod -R o= {DATA}")
     _add_analyst(project)

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.study_setup.study_file import load_study
+from appliance.trainer.confinement.launch import has_landlock
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -26,7 +27,8 @@ def test_simulation_shows_the_spent_epsilon_each_sites_results_and_the_same_stud
     for name, rows in (("train", 100), ("val", 30)):
         np.savez(f"a/{name}.npz", images=np.zeros((rows, 28, 28), "u1"), labels=np.arange(rows) % 10)
 
-    command = "simulate train.py --data a --epsilon 3 --batch-size 64 --json -- --epochs 2"
+    data = "--data a/train.npz --held-out a/val.npz --privacy-unit index"
+    command = f"simulate train.py {data} --epsilon 3 --batch-size 64 --json -- --epochs 2"
     result = CliRunner().invoke(main, command.split(), catch_exceptions=False)
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
@@ -50,21 +52,50 @@ optimizer.zero_grad()
 
 from p2pfl_node import federate, train_private
 
-rows = [(torch.ones(1), torch.ones(1))] * 100
-for _ in federate(model, train_samples=100, keep=[optimizer], epochs=1):
-    train_private(model, optimizer, rows, torch.nn.functional.mse_loss, batch_size=64)
+for _ in federate(model, keep=[optimizer], epochs=1):
+    train_private(model, optimizer, lambda _: [], torch.nn.functional.mse_loss, batch_size=64)
 """
 
 
-def test_warm_up_that_leaves_no_gradient_or_state_is_refused(tmp_path, monkeypatch):
+BUFFER_OF_EXTREMES = """
+import numpy as np
+
+highest = np.load({path})["x"].max()
+"""
+VOCABULARY = """
+import torch
+from p2pfl_node import federate, train_private
+
+model = torch.nn.Embedding(200, 2)
+optimizer = torch.optim.SGD(model.parameters())
+words = {{}}
+
+def make_samples(records):
+    yield torch.tensor(words.setdefault(records["x"].item(), len(words))), 0
+
+for _ in federate(model, keep=[optimizer], epochs=1):
+    train_private(model, optimizer, make_samples, torch.nn.functional.cross_entropy, batch_size=64)
+"""
+REFUSED = {
+    "warm-up that leaves no gradient or state": (WARMED_UP, "trained before the loop"),
+    "variable": ("import os\nos.environ['P2PFL_DATA']", "upgrade-a-script"),
+    "absolute path": (BUFFER_OF_EXTREMES, "upgrade-a-script"),
+    "vocabulary": (VOCABULARY, "earlier units"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_script_that_learns_outside_the_call_is_refused(tmp_path, monkeypatch, case):
     pytest.importorskip("torch")
+    if case == "absolute path" and not has_landlock():
+        pytest.skip("needs Landlock")
+    code, cause = REFUSED[case]
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("P2PFL_CONFIG", raising=False)
-    Path("train.py").write_text(WARMED_UP)
-    Path("a").mkdir()
-    Path("a/rows.txt").write_text("1")
+    np.savez("a.npz", x=np.arange(100))
+    Path("train.py").write_text(code.format(path=repr(str(tmp_path / "a.npz"))))
 
-    command = "simulate train.py --data a --epsilon 3 --batch-size 64 --rounds 1"
+    command = "simulate train.py --data a.npz --privacy-unit index --epsilon 3 --batch-size 64 --rounds 1"
     result = CliRunner().invoke(main, command.split())
     assert result.exit_code != 0
-    assert "trained before the loop" in result.output
+    assert cause in " ".join(result.output.split())

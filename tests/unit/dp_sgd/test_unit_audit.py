@@ -40,9 +40,8 @@ def audit(rows_in_unit):
     model = nn.Linear(PERSONS, 1, bias=False)
     nn.init.zeros_(model.weight)
 
-    reader = UnitReader(
-        lambda person: [(nn.functional.one_hot(torch.tensor(person), PERSONS).float(), 0)] * rows_in_unit
-    )
+    inputs = torch.eye(PERSONS)
+    reader = UnitReader(lambda person: [(inputs[person], 0)] * rows_in_unit)
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
     plan = EpochPlan(steps=1, rate=1.0, rows=PERSONS, noise=NOISE)
     train_epoch(model, optimizer, lambda: units, reader, lambda outputs, _: -100 * outputs.sum(), plan=plan)

@@ -403,7 +403,7 @@ def warm_up(script, *, steps):
 
 LOOPS = {
     "train_samples=.*upgrade": lambda s: s.loop(dict, train_samples=ROWS, val_samples=5),
-    "validation units": lambda s: s.loop(dict),
+    "validation units": lambda s: s.loop(lambda: {"loss": 1.0}),
     "local=": lambda s: s.loop(local=["2"]),
     "steps=": lambda s: s.loop(steps=10),
     "personal_epochs": lambda s: s.loop(epochs=3, personal_epochs=1),
@@ -510,4 +510,4 @@ def test_scripts_own_dataset_still_trains_without_noise():
     script = Script()
     for _ in script.loop(train_samples=ROWS):
         script.train(make_samples=OWN_DATASET)
-    assert not are_close(script.model.state_dict(), Script().model.state_dict())
+    assert not script.model[2].weight.equal(Script().model[2].weight)

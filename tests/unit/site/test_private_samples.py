@@ -16,7 +16,7 @@ from appliance.site.pytorch.private_state import require_stateless
 pytestmark = pytest.mark.slow
 
 UNITS = [torch.randn(8, 6, generator=torch.Generator().manual_seed(seed)) for seed in range(8)]
-OUTLIER = torch.full((8, 6), 9999.0).tril()
+OUTLIER = torch.full((8, 6), 9999.0).tril(-1)
 WEIGHTS = torch.tensor([1.0, 50.0])
 
 
@@ -152,7 +152,8 @@ def test_adapter_trains_on_a_dictionary_with_an_attention_mask():
     transformers = pytest.importorskip("transformers")
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
-    base = transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=9, **sizes)).eval()
+    config = transformers.BertConfig(vocab_size=9, initializer_range=0.5, **sizes)
+    base = transformers.BertForSequenceClassification(config)
     model = peft.get_peft_model(base, peft.LoraConfig(r=2, task_type="SEQ_CLS")).eval()
     start = {name: tensor.clone() for name, tensor in model.state_dict().items()}
 
@@ -167,4 +168,4 @@ def test_adapter_trains_on_a_dictionary_with_an_attention_mask():
         return torch.cat([tensor.flatten() for name, tensor in model.state_dict().items() if "lora_B" in name])
 
     assert train(padding=0).any()
-    torch.testing.assert_close(train(padding=0), train(padding=8), rtol=1e-4, atol=1e-9)
+    torch.testing.assert_close(train(padding=0), train(padding=8), rtol=0, atol=0)

@@ -1,12 +1,9 @@
-"""Trains on canaries: each sample's gradient is far above the clipping bound, and has a coordinate of its own.
+"""Trains on canaries: each row's gradient is far above the clipping bound, in a coordinate of its own person.
 
-Usage: python canaries.py MEMBERS [--branch] [--out FILE]
-
-MEMBERS is a JSON list that says for each canary whether it is in the training set.
+Usage: python canaries.py CANARIES [--branch] [--out FILE]
 """
 
 import argparse
-import json
 from pathlib import Path
 
 import torch
@@ -28,41 +25,30 @@ class Coordinates(nn.Module):
         return inputs @ self.scores
 
 
-class Canaries(torch.utils.data.Dataset):
-    def __init__(self, is_member):
-        self._indices = torch.tensor(is_member).nonzero().flatten()
-        self._coordinates = len(is_member)
-
-    def __len__(self):
-        return len(self._indices)
-
-    def __getitem__(self, index):
-        return nn.functional.one_hot(self._indices[index], self._coordinates).float(), 0
-
-
 def compute_loss(outputs, _):
     return -100 * outputs.sum()
 
 
 def main():
     parser = argparse.ArgumentParser()
-    parser.add_argument("members", type=Path)
+    parser.add_argument("canaries", type=int)
     parser.add_argument("--branch", action="store_true")
     parser.add_argument("--out", type=Path)
     arguments = parser.parse_args()
 
-    is_member = json.loads(arguments.members.read_text())
-    train_set = Canaries(is_member)
+    def make_samples(records):
+        for person in torch.tensor(records["person"]).long():
+            yield nn.functional.one_hot(person, arguments.canaries).float(), 0
 
     torch.manual_seed(0)
-    model = Coordinates(len(is_member), arguments.branch)
+    model = Coordinates(arguments.canaries, arguments.branch)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 
-    def evaluate():
+    def evaluate(_):
         return {"loss": 0.0}
 
-    for _ in federate(model, evaluate, train_samples=len(train_set), val_samples=50, keep=[optimizer], epochs=2):
-        train_private(model, optimizer, train_set, compute_loss, batch_size=len(is_member))
+    for _ in federate(model, evaluate, keep=[optimizer], epochs=2):
+        train_private(model, optimizer, make_samples, compute_loss, batch_size=arguments.canaries)
 
     if arguments.out:
         save_file(model.state_dict(), arguments.out)

@@ -34,6 +34,10 @@ class Probe(nn.Module):
         return 100 * self.used * inputs
 
 
+def make_samples(records):
+    yield torch.tensor(records["x"][0]), 0
+
+
 def main():
     site = re.findall(r"/(node\d)/", os.environ["P2PFL_SITE"])[-1]
     records = Path(sys.argv[1], site)
@@ -42,7 +46,6 @@ def main():
     torch.manual_seed(0)
     model = Probe()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    train_set = torch.utils.data.TensorDataset(torch.ones(ROWS), torch.zeros(ROWS))
 
     def record_step(epoch):
         step = {
@@ -61,12 +64,12 @@ def main():
             while (records / "waiting").exists():
                 time.sleep(0.02)
 
-    def evaluate():
+    def evaluate(_):
         return {"loss": model.used.item()}
 
-    for epoch in federate(model, evaluate, train_samples=ROWS, val_samples=50, keep=[optimizer]):
+    for epoch in federate(model, evaluate, keep=[optimizer]):
         with optimizer.register_step_post_hook(lambda *_, epoch=epoch: record_step(epoch)):
-            train_private(model, optimizer, train_set, lambda outputs, _: outputs.sum(), batch_size=BATCH_SIZE)
+            train_private(model, optimizer, make_samples, lambda outputs, _: outputs.sum(), batch_size=BATCH_SIZE)
 
 
 if __name__ == "__main__":

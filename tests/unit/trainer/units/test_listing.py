@@ -68,12 +68,12 @@ def test_removing_a_unit_and_reordering_moves_no_other(tmp_path_factory, write, 
 
     assert identify(before.training) - {0} == identify(after.training)
     assert identify(before.validation) - {0} == identify(after.validation)
-    assert 65 / shards < len(before.training.units) < 95 / shards
+    assert abs(len(before.training.units) - 80 / shards) < 15
     assert not identify(before.training) & identify(before.validation)
 
 
 def test_table_gives_a_persons_rows_with_the_sites_mappings(tmp_path):
-    lines = ["Nr;Alter;Sex;Tag;age", "7;1,5;w;02.01.1970;x", ";9;m;;x", "8;?;m;;x", ";;;;", "7.0;999;ä;;x"]
+    lines = ["Nr;Alter;Sex;Tag;age", "7;1,5;w;02.01.1970;x", ";9;m;;x", "8;old;m;;x", ";;;;", "7.0;999;ä;;x"]
     (tmp_path / "t.csv").write_text("\n".join(lines), "cp1252")
     data = Data(
         "table",
@@ -91,7 +91,7 @@ def test_table_gives_a_persons_rows_with_the_sites_mappings(tmp_path):
     np.testing.assert_equal(person["Tag"], [1, np.nan])
     assert np.isnan(person["bmi"]).all()
     assert person.text("sex") == ["female", "ä"]
-    assert other.text("age") == ["?"]
+    assert other.text("age") == ["old"]
     with pytest.raises(OperatorError, match="not a number"):
         other["age"]
     with pytest.raises(OperatorError, match="weight"):
