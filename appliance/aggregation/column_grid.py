@@ -13,7 +13,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 _Floats = NDArray[np.float64]
-_Integers = NDArray[np.int64]
 _Mask = NDArray[np.bool_]
 
 _COARSE_SHIFT = 24
@@ -51,8 +50,10 @@ _PLACEHOLDER_SHARE = 0.8
 _POINTS_PER_CELL = 8
 
 
-def count_values(values: NDArray[np.floating]) -> _Integers:
-    """Return the number of a column's values in each of the ``CELLS``."""
+def count_values(values: NDArray[np.floating], weights: _Floats | None = None) -> _Floats:
+    """Return the number of a column's values in each of the ``CELLS``, or the sum of their weights."""
+    if weights is None:
+        weights = np.ones(len(values))
     with np.errstate(over="ignore"):
         bits = np.abs(values.astype(np.float32)).view(np.int32)
     magnitudes = (bits >> _COARSE_SHIFT) - _FIRST_CELL
@@ -62,12 +63,12 @@ def count_values(values: NDArray[np.floating]) -> _Integers:
 
     signed_cells = np.where(values < 0, _MAGNITUDES + magnitudes, magnitudes)
     levels = [
-        np.array([is_missing.sum(), is_zero.sum()]),
-        np.bincount(signed_cells[is_on_grid], minlength=2 * _MAGNITUDES),
+        np.array([weights[is_missing].sum(), weights[is_zero].sum()]),
+        np.bincount(signed_cells[is_on_grid], weights[is_on_grid], minlength=2 * _MAGNITUDES),
     ]
     for shift, cells in _FINE_LEVELS:
         fine_cells = (bits[is_on_grid] >> shift) % cells
-        levels.append(np.bincount(fine_cells, minlength=cells))
+        levels.append(np.bincount(fine_cells, weights[is_on_grid], minlength=cells))
     return np.concatenate(levels)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from appliance.common.ids import NodeName
-from appliance.protocol.settings import Data, ScriptUnit
+from appliance.protocol.settings import IMAGE_TASK, Data, ScriptUnit
 from appliance.protocol.study import Study
 
 PrivacyUnit = Literal["person"] | ScriptUnit
@@ -12,7 +12,7 @@ PrivacyUnit = Literal["person"] | ScriptUnit
 UnitsBySite = dict[NodeName, tuple[PrivacyUnit, ...]]
 """The different units of a model's studies at each site, in the order of the studies."""
 
-_TASKS_WITH_PERSONS = ("tabular", "images")
+_TASKS_WITH_PERSONS = ("tabular", IMAGE_TASK)
 
 
 def find_script_unit(data: Data) -> PrivacyUnit | None:

@@ -4,6 +4,7 @@ import tempfile
 import textwrap
 from pathlib import Path
 
+import numpy as np
 from msgspec.structs import replace
 
 from appliance.aggregation.column_counts import empty_column_report
@@ -13,6 +14,7 @@ from appliance.federation.secagg.encoding import estimate_histogram_bytes, incom
 from appliance.jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
 from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.local.simulation.task_site import TaskSite
+from appliance.protocol.metric_noise import min_validation_rows
 from appliance.protocol.study import Study
 from appliance.readiness.participation import budget_warning, find_exclusion
 from appliance.readiness.report import DryRun, report_rows
@@ -27,8 +29,9 @@ from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.shared_samples import describe_validation
 from appliance.trainer.loading import task_loader
 from appliance.trainer.loading.task_errors import task_errors
+from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import PrivacyAccount, copy_ledgers
-from appliance.trainer.privacy.study_setup import open_account
+from appliance.trainer.privacy.study_setup import count_person_rows, open_account
 from appliance.trainer.process import study_session
 from appliance.trainer.process.study_session import load_site_task
 from appliance.trainer.task import Task
@@ -139,12 +142,35 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     if trainer.account is None:
         lines.append(no_metrics_warning(study, validation_rows) or _few_persons_warning(trainer))
     else:
-        lines.append(noisy_metrics_warning(study, validation_rows))
+        lines += _describe_unit(study, trainer.task, trainer.account.plan)
     if site.history.rows:
         descriptions = site.history.describe_rows(trainer.task)
         lines += report_rows("evaluation", [line for text in descriptions for line in textwrap.wrap(text, 66)])
     elif site.history.removed_samples:
         lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
+    return lines
+
+
+def _describe_unit(study: Study, task: Task, plan: PrivacyPlan) -> list[str]:
+    """Return the report's lines on what the privacy budget protects, and on the metrics that it leaves."""
+    if plan.unit != "person":
+        unit = "each row, not each person"
+        return [*report_rows("protects", [unit]), noisy_metrics_warning(study, len(task.held_out))]
+
+    counts = count_person_rows(task)
+    texts = [f"each person: {len(counts.training)} train, {len(counts.validation)} validate"]
+    if beyond := int(np.sum(counts.training > plan.max_rows)):
+        texts.append(f"the rows of {beyond} persons with more than {plan.max_rows} may get less weight")
+    lines = report_rows("protects", texts)
+
+    _, cases = counts.sizes(plan.max_rows)
+    needed = min_validation_rows(study)
+    if cases < needed:
+        warning = (
+            f"this site will probably share no metrics: the noise of privacy.epsilon needs about {needed} validation "
+            f"persons with {plan.max_rows} rows each, or more with fewer. Add persons, or raise privacy.epsilon."
+        )
+        lines.append(format_warning(warning))
     return lines
 
 

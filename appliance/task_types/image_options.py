@@ -76,8 +76,8 @@ def has_linear_last_layer(architecture: str) -> bool:
     return not architecture.startswith(("maxvit", "squeezenet"))
 
 
-def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> ImageOptions:
-    """Return a task's validated options. ``is_private`` if the study has a privacy budget. Raises OperatorError."""
+def parse_image_options(task: TaskSettings) -> ImageOptions:
+    """Return a task's validated options. Raises OperatorError."""
     try:
         options = msgspec.convert(task.options, ImageOptions)
         re.compile(options.group or "")
@@ -99,10 +99,4 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
         )
     if options.weights is not None and options.weights not in task.files:
         raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")
-    if is_private and options.group is not None:
-        raise OperatorError(
-            "task.options.group can't be used with privacy.epsilon, which protects one image, not all images of a "
-            "patient",
-            remedy="remove one of the two",
-        )
     return options

@@ -8,6 +8,8 @@ import safetensors.numpy
 from numpy.typing import NDArray
 from safetensors import SafetensorError
 
+from appliance.protocol.settings import Data
+
 Indices = NDArray[np.int64]
 
 
@@ -35,6 +37,18 @@ def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed:
     else:
         parts = _dirichlet(labels, shards, alpha, rng)
     return [np.sort(part) for part in parts]
+
+
+def select_persons(persons: Indices, labels: NDArray[np.uint8], data: Data, alpha: float | None) -> Indices:
+    """Return the samples of a dataset's shard in a ``partition`` of the persons, by the label of their first sample."""
+    _, first_samples = np.unique(persons, return_index=True)
+    first_samples.sort()  # the persons' numbers differ between processes
+    if len(first_samples) < data.shards:
+        own = first_samples[data.shard :: data.shards]
+    else:
+        shards = partition(labels[first_samples], data.shards, alpha, data.seed)
+        own = first_samples[shards[data.shard]]
+    return np.flatnonzero(np.isin(persons, persons[own]))
 
 
 def _iid(samples: int, shards: int, rng: np.random.Generator) -> list[Indices]:

@@ -189,9 +189,12 @@ class SampleHistory:
         for name in self._origins(started_at=None):
             self._store.copy_from(trainer_dir, name)
 
-    def assign_sides(self, task: Task, data: Data, *, may_train: bool, files: FileSnapshot | None = None) -> Task:
+    def assign_sides(
+        self, task: Task, data: Data, *, may_train: bool, files: FileSnapshot | None = None, by_person: bool = False
+    ) -> Task:
         """Return the task with a validation set of which no sample has trained the study's models.
 
+        ``by_person`` if the study's privacy unit is the person.
         Raises DataError if the study's split differs so much from an origin's that too few samples remain.
         """
         sources = (self._study.task.data, data.path, data.held_out)
@@ -222,7 +225,7 @@ class SampleHistory:
         if samples is None:
             doubt = self._compare_unidentified(task, own, origins, files) or doubt
         else:
-            self._assign_identified(task, samples, own, origins)
+            self._assign_identified(task, samples, own, origins, by_person=by_person)
             doubt = doubt or self._lasting_doubt
             if own is not None and not own.is_complete:
                 doubt = doubt or _INCOMPLETE_REASON
@@ -360,10 +363,12 @@ class SampleHistory:
         has_trained_origin = any(record.training or not record.is_complete for record in origins)
         return UNIDENTIFIED_REASON if has_changed or has_trained_origin else ""
 
-    def _assign_identified(self, task: Task, samples: LoadedSamples, own: Record | None, origins: list[Record]) -> None:
+    def _assign_identified(
+        self, task: Task, samples: LoadedSamples, own: Record | None, origins: list[Record], *, by_person: bool
+    ) -> None:
         sides, comparison = decide_sides(samples, own, origins, self._sources)
         if self._is_private:
-            sides = decide_private_sides(samples, origins, comparison.untrained)
+            sides = decide_private_sides(samples, origins, comparison.untrained, by_person=by_person)
             if samples.own(sides.validation & ~sides.untrained).any():
                 self._warn(f"validation rows may have trained its models: {_EDITED_ROWS_REASON}")
         else:

@@ -107,24 +107,40 @@ def _suits_split(samples: LoadedSamples, record: Record) -> Mask:
     return is_further_copy | samples.identity.numbers_copies
 
 
-def decide_private_sides(samples: LoadedSamples, origins: Sequence[Record], untrained: Mask) -> Sides:
-    """Return the sets of a study with ``epsilon``, in which no sample's side may depend on other samples.
+def decide_private_sides(
+    samples: LoadedSamples, origins: Sequence[Record], untrained: Mask, *, by_person: bool = False
+) -> Sides:
+    """Return the sets of a study with ``epsilon``, in which no privacy unit's side may depend on other units."""
+    find_trained = _find_trained_by_person if by_person else _find_trained_copies
+    is_trained = np.zeros_like(samples.is_held_out)
+    for record in origins:
+        is_trained[samples.is_held_out] |= find_trained(samples, record)
+
+    validation = samples.is_held_out & ~is_trained
+    return Sides(
+        training=~samples.is_held_out, validation=validation, untrained=untrained & validation, other_split=is_trained
+    )
+
+
+def _find_trained_copies(samples: LoadedSamples, record: Record) -> Mask:
+    """Return which of the held-out samples have trained.
 
     Equal samples can't be told apart, so as many of them stay as have not trained. One sample more or less in any of
     the sets therefore changes the result by at most one sample, on which differential privacy relies.
     """
     keys = samples.contents[samples.is_held_out]
     copies = count_in(keys, keys if samples.identity.has_validation_file else samples.contents)
-    copy_index = earlier_copies(keys)
+    trained = count_in(keys, decode_keys(record.training))
+    validated = count_in(keys, decode_keys(record.validation))
+    untrained_copies = np.maximum(copies - trained, validated)
+    return (trained > 0) & (earlier_copies(keys) >= untrained_copies)
 
-    is_trained = np.zeros_like(samples.is_held_out)
-    for record in origins:
-        trained = count_in(keys, decode_keys(record.training))
-        validated = count_in(keys, decode_keys(record.validation))
-        untrained_copies = np.maximum(copies - trained, validated)
-        is_trained[samples.is_held_out] |= (trained > 0) & (copy_index >= untrained_copies)
 
-    validation = samples.is_held_out & ~is_trained
-    return Sides(
-        training=~samples.is_held_out, validation=validation, untrained=untrained & validation, other_split=is_trained
-    )
+def _find_trained_by_person(samples: LoadedSamples, record: Record) -> Mask:
+    """Return which of the held-out samples have trained. Copies are not counted, because others have them too."""
+    groups = group_sides(samples, record)
+    if groups is not None and samples.groups is not None:
+        return is_in(samples.groups[samples.is_held_out], decode_keys(groups.trained_groups))
+
+    keys = samples.contents[samples.is_held_out]
+    return is_in(keys, decode_keys(record.training)) & ~is_in(keys, decode_keys(record.validation))

@@ -24,7 +24,7 @@ from appliance.tables.report_lines import warning_line
 from appliance.task_types.image_options import ImageOptions, parse_image_options
 from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable, hash_persons
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Stored
-from appliance.trainer.datasets.shards import partition
+from appliance.trainer.datasets.shards import partition, select_persons
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, Selection
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.images.copies import describe_copies, read_ids
@@ -194,17 +194,36 @@ def read_images(
 
 
 def load_datasets(
-    data: Data, options: ImageOptions, transform: Transform | None, mode: ReadMode = ReadMode.INFERRED
+    data: Data,
+    options: ImageOptions,
+    transform: Transform | None,
+    mode: ReadMode = ReadMode.INFERRED,
+    *,
+    by_person: bool = False,
 ) -> ImageDatasets:
     """Return this site's shard. Raises OperatorError.
 
     In private training an unusable image gives only a warning, because an error would reveal the image.
+    ``by_person`` if its privacy unit is the person of the dataset's ``id``.
     """
     if data.path is None:
         raise OperatorError("data: path is missing", remedy='set source = "images", and path to the directory')
 
     is_private = mode is not ReadMode.INFERRED
-    query = LabelQuery(classes=options.classes, label=options.label or None, group=options.group, is_private=is_private)
+    if is_private and options.group is not None and not by_person:
+        raise OperatorError(
+            "the study has task.options.group, but at this site privacy.epsilon would protect one image, not all "
+            "images of a patient",
+            remedy='declare the patients\' column of the table of labels in node.toml, under this data: id = "COLUMN"',
+        )
+
+    query = LabelQuery(
+        classes=options.classes,
+        label=options.label or None,
+        group=options.group,
+        is_private=is_private,
+        by_person=by_person,
+    )
     listings = list_dataset(data, query)
     notes: list[str] = []
     all_training, all_validation = _split(listings, data, options, mode, notes)
@@ -213,12 +232,12 @@ def load_datasets(
 
     if mode is ReadMode.PRIVATE and data.shards > 1:
         notes.append(warning_line("one image can move others between shards, so privacy.epsilon does not hold"))
-    training = []
-    if all_training:
-        labels = np.array([image.label for image in all_training])
-        shards = partition(labels, data.shards, data.alpha, data.seed)
-        training = [all_training[index] for index in shards[data.shard]]
-    validation = all_validation[data.shard :: data.shards]
+    if by_person:
+        training = _select_persons(all_training, data, data.alpha)
+        validation = _select_persons(all_validation, data, alpha=None)
+    else:
+        training = _select_shard(all_training, data)
+        validation = all_validation[data.shard :: data.shards]
 
     notes += _check_images([*training, *validation], options, mode)
     present_labels = {image.label for image in training}
@@ -249,6 +268,20 @@ def load_datasets(
         notes=notes,
         identity=identity,
     )
+
+
+def _select_shard(images: list[LabelledImage], data: Data) -> list[LabelledImage]:
+    if not images:
+        return []
+    labels = np.array([image.label for image in images])
+    shards = partition(labels, data.shards, data.alpha, data.seed)
+    return [images[index] for index in shards[data.shard]]
+
+
+def _select_persons(images: list[LabelledImage], data: Data, alpha: float | None) -> list[LabelledImage]:
+    persons = hash_persons(image.person or "" for image in images)
+    labels = np.array([image.label for image in images])
+    return [images[index] for index in select_persons(persons, labels, data, alpha)]
 
 
 def _count_patients(images: Sequence[LabelledImage]) -> int:
@@ -309,7 +342,8 @@ def _report(error: DataError, mode: ReadMode, notes: list[str]) -> None:
 def _describe_groups(images: Sequence[LabelledImage], data: Data, mode: ReadMode) -> list[str]:
     has_groups = any(image.group for image in images)
     ungrouped = "" if has_groups else describe_patients([image.name for image in images])
-    if mode is not ReadMode.INFERRED and (has_groups or ungrouped):
+    has_persons = any(image.person for image in images)
+    if mode is not ReadMode.INFERRED and not has_persons and (has_groups or ungrouped):
         return [warning_line("privacy.epsilon protects one image, not all images of a patient")]
 
     doubt = ungrouped or describe_few_groups([image.group for image in images])
@@ -401,7 +435,11 @@ def _label_images(listing: Listing, options: ImageOptions, mode: ReadMode, notes
         name = canonical(image.file)
         group = image.group
         if options.group is not None and not listing.group_column:
-            group = find_group(root, name, options.group)
+            try:
+                group = find_group(root, name, options.group)
+            except DataError as error:
+                _report(error, mode, notes)
+                continue
         path = os.path.join(root, image.file)
         images.append(LabelledImage(path=path, label=label, group=group, name=name, person=image.person))
     return images

@@ -43,7 +43,7 @@ class FileIndex:
 
     def find(self, name: str) -> list[str]:
         """Return the files that a name may mean. It may lack the extension, and have more or fewer directories."""
-        parts = [part for part in self._relative(name).split("/") if part not in ("", ".")]
+        parts = self._parts(name)
         path = "/".join(parts)
         if path in self._by_path:
             return self._by_path[path]
@@ -60,6 +60,13 @@ class FileIndex:
         if len(self._top_directories) == 1:
             return self._by_path.get(f"{self._top_directories[0]}/{path}", [])
         return []
+
+    def find_exact(self, name: str) -> list[str]:
+        """Like ``find``, but for a whole relative path, whose meaning no file in another directory can change."""
+        return self._by_path.get("/".join(self._parts(name)), [])
+
+    def _parts(self, name: str) -> list[str]:
+        return [part for part in self._relative(name).split("/") if part not in ("", ".")]
 
     def _relative(self, name: str) -> str:
         path = canonical(name).replace("\\", "/")

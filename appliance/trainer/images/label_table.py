@@ -82,8 +82,12 @@ class LabelTable:
             summary += ", no column of patients"
 
         persons: Sequence[str | None] = [None] * len(files)
-        if self._mapping.id and not query.is_private and (person_column := self._find(self._mapping.id)) is not None:
+        person_column = self._find_persons()
+        if person_column is not None:
             persons = [_code(cell) for cell in self._cells(person_column)]
+            if query.by_person and (query.group is None or query.group == self._mapping.id):
+                self.group_column = self._headers[person_column]
+                groups = [person or "" for person in persons]
 
         rows = map(LabelRow, files, classes, groups, persons)
         self.rows = [row for row in rows if row.file]
@@ -130,6 +134,14 @@ class LabelTable:
         headers = format_examples(self._headers, limit=20)
         text = f"{self._path} has no column {site_name}, only {headers}; {remedy}"
         return DataError(format_examples([text]), "missing-column")
+
+    def _find_persons(self) -> int | None:
+        """Return the column of the dataset's ``id``; None if it is not used."""
+        if not self._mapping.id:
+            return None
+        if self._query.by_person:
+            return self._require(self._mapping.id)
+        return None if self._query.is_private else self._find(self._mapping.id)
 
     def _find_group(self) -> int | None:
         """Return the patients' column: the one that the study names, or else the site's."""

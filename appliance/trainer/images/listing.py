@@ -19,6 +19,8 @@ from appliance.trainer.images.layout import find_objections
 if TYPE_CHECKING:
     from appliance.trainer.images.label_table import LabelRow
 
+_Entries = list[tuple[str, list["LabelRow"]]]
+
 LAYOUT_REMEDY = "list the images and their classes in a table (labels in node.toml, or --labels)"
 
 
@@ -80,6 +82,12 @@ def list_dataset(data: Data, query: LabelQuery) -> list[Listing]:
             "node.toml, or --labels)",
             "missing-column",
         )
+    if query.by_person and not data.labels:
+        raise DataError(
+            f"{data.path}: with privacy.epsilon, the dataset's id needs a table of labels that has this column (labels "
+            "in node.toml, or --labels)",
+            "missing-column",
+        )
     if not data.labels:
         return [_list_directories(root, data) for root in (data.path, data.held_out) if root]
 
@@ -122,7 +130,7 @@ def _list_table(root: Path, path: Path, data: Data, query: LabelQuery) -> Listin
     files = list_images(root, needs_classes=False).files
     listing = Listing(root=root, group_column=table.group_column, notes=table.notes, errors=table.errors)
 
-    rows_by_file = _match_files(listing, table.rows, FileIndex(root, files))
+    rows_by_file = _match_files(listing, table.rows, FileIndex(root, files), is_exact=query.by_person)
     if not rows_by_file:
         listing.require_valid()
         examples = format_examples(sorted(listing.missing)) or "it has no rows"
@@ -131,15 +139,18 @@ def _list_table(root: Path, path: Path, data: Data, query: LabelQuery) -> Listin
         )
 
     listing.unlisted = [file for file in files if file not in rows_by_file and has_image_suffix(file)]
-    _add_images(listing, rows_by_file)
+    _add_images(listing, rows_by_file, by_person=query.by_person)
     return listing
 
 
-def _match_files(listing: Listing, rows: Sequence["LabelRow"], index: FileIndex) -> dict[str, list["LabelRow"]]:
+def _match_files(
+    listing: Listing, rows: Sequence["LabelRow"], index: FileIndex, *, is_exact: bool
+) -> dict[str, list["LabelRow"]]:
     """Return the rows that name each file, and record the other rows in the listing."""
     rows_by_file = defaultdict(list)
     outside = []
     ambiguous = []
+    inexact = []
     for row in rows:
         if index.is_outside(row.file):
             outside.append(row.file)
@@ -148,6 +159,8 @@ def _match_files(listing: Listing, rows: Sequence["LabelRow"], index: FileIndex)
         files = index.find(row.file)
         if not files:
             listing.missing.add(row.file)
+        elif is_exact and not index.find_exact(row.file):
+            inexact.append(row.file)
         elif len(files) == 1 or _are_copies(listing.root, files):
             rows_by_file[files[0]].append(row)
             listing.matched.add(row.file)
@@ -156,6 +169,9 @@ def _match_files(listing: Listing, rows: Sequence["LabelRow"], index: FileIndex)
 
     listing.reject(outside, "paths in the table of labels lead out of this directory; make them relative to it")
     listing.reject(ambiguous, "names in the table of labels fit different files; give their relative paths")
+    listing.reject(
+        inexact, "names in the table of labels are not paths relative to this directory, which a private study needs"
+    )
     if len(index.assumed_roots) > 1:
         listing.reject(
             sorted(index.assumed_roots), "directories in the table of labels fit this one; keep only its own rows"
@@ -169,10 +185,26 @@ def _are_copies(root: Path, files: Sequence[str]) -> bool:
     return all(other == first for other in ids)
 
 
-def _add_images(listing: Listing, rows_by_file: dict[str, list["LabelRow"]]) -> None:
+def _separate_persons(listing: Listing, entries: _Entries) -> _Entries:
+    """Return an entry for each file and person, so that no person's rows can contradict those of another."""
+    separate = []
+    for file, rows in entries:
+        for person in sorted({row.person for row in rows if row.person}):
+            separate.append((file, [row for row in rows if row.person == person]))
+
+    unknown = [file for file, rows in entries if not any(row.person for row in rows)]
+    listing.warn(unknown, "images have no value of the dataset's id, and are left out")
+    return separate
+
+
+def _add_images(listing: Listing, rows_by_file: dict[str, list["LabelRow"]], *, by_person: bool) -> None:
+    entries = sorted(rows_by_file.items())
+    if by_person:
+        entries = _separate_persons(listing, entries)
+
     contradictory = []
     unlabelled = []
-    for file, rows in sorted(rows_by_file.items()):
+    for file, rows in entries:
         classes = {name for row in rows for name in row.classes}
         groups = {row.group for row in rows if row.group}
         if len(classes) > 1 or len(groups) > 1:

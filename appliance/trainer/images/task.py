@@ -32,10 +32,12 @@ class ImageClassification(Task):
         code_dir: Path | None,
         data: Data | None = None,
         mode: ReadMode = ReadMode.INFERRED,
+        *,
+        by_person: bool = False,
     ) -> None:
         """``code_dir`` has the file of pretrained weights, which the caller has verified. Raises OperatorError."""
         self._is_private = mode is not ReadMode.INFERRED
-        options = parse_image_options(settings, is_private=self._is_private)
+        options = parse_image_options(settings)
         self.options = options
         self.class_names = options.classes
         self.classes = len(options.classes)
@@ -50,7 +52,7 @@ class ImageClassification(Task):
             no_images = StoredImages((), options)
             super().__init__(no_images, no_images, shard=0)
         else:
-            datasets = load_datasets(data, options, _augmentation(options), mode)
+            datasets = load_datasets(data, options, _augmentation(options), mode, by_person=by_person)
             super().__init__(datasets.training, datasets.validation, shard=data.shard)
             self.notes = datasets.notes
             self.identity = datasets.identity

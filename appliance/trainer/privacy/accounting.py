@@ -19,6 +19,11 @@ from appliance.protocol.study import Study
 if TYPE_CHECKING:
     from dp_accounting import NeighboringRelation
 
+ROW_COUNTS_FRACTION = 0.03
+"""The budget fraction for the histogram of each person's rows (``noisy_sizes``)."""
+_PERSONS_FRACTION = ROW_COUNTS_FRACTION + SIZES_FRACTION
+"""What a task by person pays in addition: for that histogram, and for persons who are in both sets."""
+
 _MIN_NOISE_MULTIPLIER = 0.3
 """With a smaller noise multiplier, epsilon is too large to offer any protection."""
 _NOISE_TOLERANCE = 0.002
@@ -41,7 +46,10 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
         steps: the number of DP-SGD steps per round. A round of trees is one step with a sampling rate of 1.
         rate: the Poisson sampling rate.
         noise: the noise multiplier of DP-SGD.
-        unit: what the guarantee protects, and what ``rows`` and ``cases`` count. Releases before 0.9 stored none.
+        unit: what the guarantee protects. Releases before 0.9 stored none.
+        max_rows: for a task by person, the most rows that count for one person; otherwise 0. ``rows`` then counts these
+            rows, and ``cases`` counts them in units of ``max_rows``.
+        has_single_events: for a task by person, whether one of two classes seldom occurs twice in a person.
     """
 
     delta: float
@@ -53,6 +61,24 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
     rate: float
     noise: float
     unit: PrivacyUnit = "row"
+    max_rows: int = 0
+    has_single_events: bool = False
+
+    @property
+    def opening_fraction(self) -> float:
+        """The budget fraction for the releases from which this plan follows."""
+        if self.max_rows:
+            return SIZES_FRACTION + _PERSONS_FRACTION
+        return SIZES_FRACTION
+
+    @property
+    def queries_fraction(self) -> float:
+        """The budget fraction for all queries. Without training, they may use the entire budget."""
+        if not self.rounds:  # nor are there column statistics, whose fraction pays for the persons
+            return 1.0
+        if self.max_rows:
+            return QUERIES_FRACTION + _PERSONS_FRACTION
+        return QUERIES_FRACTION
 
     @property
     def evaluation_fraction(self) -> float:
@@ -87,9 +113,8 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
         return None
 
     def exhausted(self) -> "PrivacySpent":
-        """Return the most that the study can spend. Without training, queries may use the entire budget."""
-        fraction = QUERIES_FRACTION if self.plan.rounds else 1.0
-        return PrivacySpent(plan=self.plan, rounds=self.plan.rounds, shares=fraction)
+        """Return the most that the study can spend."""
+        return PrivacySpent(plan=self.plan, rounds=self.plan.rounds, shares=self.plan.queries_fraction)
 
     def since(self, earlier: "PrivacySpent") -> "PrivacySpent":
         """Return what was spent since ``earlier``."""
@@ -103,7 +128,9 @@ def full_budget_sigma(study: Study) -> float:
     return float(dp_accounting.get_sigma_gaussian(study.privacy.epsilon, study.privacy.delta))
 
 
-def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size: int) -> PrivacyPlan:
+def calibrate_plan(
+    study: Study, sigma: float, train_size: int, validation_size: int, *, max_rows: int = 0
+) -> PrivacyPlan:
     """Return a plan whose noise multiplier makes the budget last through the last round.
 
     ``sigma`` is the study's ``full_budget_sigma``. Both sizes must already include their noise.
@@ -133,10 +160,13 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
             steps=steps,
             rate=sample_rate,
             noise=noise_multiplier,
+            max_rows=max_rows,
         )
 
     def excess_epsilon(noise_multiplier: float) -> float:
-        spent = PrivacySpent(plan=plan(noise_multiplier), rounds=rounds, shares=QUERIES_FRACTION)
+        candidate = plan(noise_multiplier)
+        shares = candidate.queries_fraction if rounds else QUERIES_FRACTION
+        spent = PrivacySpent(plan=candidate, rounds=rounds, shares=shares)
         return compute_epsilon((spent,)) - epsilon
 
     # Accounting for little noise is slow, so the search goes there only if it must.
@@ -164,7 +194,7 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
 def compute_epsilon(
     all_spent: tuple[PrivacySpent, ...], legacy: tuple[PrivacySpent, ...] = (), delta: float | None = None
 ) -> float:
-    """Return the composed epsilon of these studies, for adding or removing a sample.
+    """Return the composed epsilon of these studies, for adding or removing a privacy unit.
 
     Args:
         legacy: budget spent by version 0.1, where adding or removing a sample could move others between the training

@@ -34,6 +34,7 @@ from appliance.trainer.privacy.accounting import (
 )
 from appliance.trainer.privacy.ledger_entry import NO_ROUND, LedgerEntry, encode_entries, read_entries
 from appliance.trainer.privacy.ledger_lock import lock_ledgers
+from appliance.trainer.privacy.noisy_sizes import NoisySizes, PersonCounts, release_person_sizes
 from appliance.trainer.privacy.path_record import (
     PATHS_NAME,
     PathRecord,
@@ -328,10 +329,12 @@ class PrivacyAccount:
         rng: SecureRandom = SecureRandom(),  # noqa: B008 - has no state
         *,
         unit: PrivacyUnit = "row",
+        persons: PersonCounts | None = None,
     ) -> None:
         """Open the account. A new account first pays for the noisy numbers of training and validation units.
 
         An account keeps its unit, so a task that has begun by row continues by row: use ``plan.unit``.
+        For a task by person, ``persons`` takes the place of the two sizes.
         Raises PrivacyError if the data set's limit is already reached or the unit has changed, and StateError.
         """
         self.rng = rng
@@ -343,7 +346,7 @@ class PrivacyAccount:
             ledger.require_current(study)
             entry = ledger.get(study.digest)
             if entry is None:
-                entry = self._new_entry(train_size, validation_size, unit)
+                entry = self._new_entry(train_size, validation_size, unit, persons)
                 if violation := ledger.limit_violation(study.digest, entry):
                     raise PrivacyError(violation)
                 ledger.put(study.digest, entry)
@@ -359,14 +362,25 @@ class PrivacyAccount:
             self._entry = self._ledger.get(self._study.digest) or self._entry
             yield
 
-    def _new_entry(self, train_size: int, validation_size: int, unit: PrivacyUnit) -> LedgerEntry:
+    def _new_entry(
+        self, train_size: int, validation_size: int, unit: PrivacyUnit, persons: PersonCounts | None
+    ) -> LedgerEntry:
         """Add noise to the exact sizes, and return an unused entry with a plan for the noisy sizes."""
         study = self._study
         sigma = full_budget_sigma(study)
+        if persons is None:
+            sizes = self._release_sizes(train_size, validation_size, sigma)
+        else:
+            sizes = release_person_sizes(persons, sigma, self.rng)
 
+        plan = calibrate_plan(study, sigma, sizes.rows, sizes.cases, max_rows=sizes.max_rows)
+        plan = replace(plan, unit=unit, has_single_events=sizes.has_single_events)
+        return LedgerEntry.new(study.name, plan).with_last_round(NO_ROUND)
+
+    def _release_sizes(self, train_size: int, validation_size: int, sigma: float) -> NoisySizes:
         # A site that only validates counts its training samples in both sizes.
         # With ``initial``, a training sample can keep an equal one in the validation set (``sample_history``).
-        if study.validation_sites or study.initial:
+        if self._study.validation_sites or self._study.initial:
             sensitivity = 2**0.5
         else:
             sensitivity = 1.0
@@ -375,9 +389,7 @@ class PrivacyAccount:
         train_noise, validation_noise = self.rng.normal(2) * size_sigma
         noisy_train_size = max(1, train_size + round(train_noise))
         noisy_validation_size = max(1, validation_size + round(validation_noise))
-
-        plan = calibrate_plan(study, sigma, noisy_train_size, noisy_validation_size)
-        return LedgerEntry.new(study.name, replace(plan, unit=unit)).with_last_round(NO_ROUND)
+        return NoisySizes(rows=noisy_train_size, cases=noisy_validation_size)
 
     @property
     def epsilon(self) -> float:

@@ -42,7 +42,7 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def new(cls, study: StudyName, plan: PrivacyPlan) -> Self:
         """Return the entry for a new study."""
-        spent = PrivacySpent(plan=plan)
+        spent = PrivacySpent(plan=plan, shares=plan.opening_fraction)
         return cls(study=study, spent=spent, answers={_STABLE_SPENT_KEY: _encode_spent(spent)})
 
     @property

@@ -13,7 +13,9 @@ from appliance.common.small_counts import MIN_ROWS
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import COLUMNS_FRACTION, MIN_ROWS_IN_SIGMAS
 from appliance.protocol.settings import MIN_UPDATES
+from appliance.trainer.datasets.rearrangement import Indices
 from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.persons import Weights, bounding_weights
 
 _FIXED_POINT_SCALE = 1_000_000
 
@@ -24,22 +26,30 @@ def private_column_counts(
     plan: PrivacyPlan,
     rng: SecureRandom,
     bounds: tuple[float, float] | None = None,
+    *,
+    units: Indices | None = None,
 ) -> ColumnCounts:
     """Return the noisy counts of a table [rows, columns], in the form of ``empty``. Costs ``COLUMNS_FRACTION``.
 
     ``bounds`` are the minimum and maximum of the last column, which must have no missing values; None if unknown.
+    ``units`` has each row's privacy unit; None if each row is one.
     """
+    if units is None:
+        units = np.arange(len(table))
+    weights = _max_rows(plan) * bounding_weights(units, _max_rows(plan))
+
     columns = empty.counted_columns
     bounded = empty.bounded
     if bounds is not None:
         columns = columns[:-1]
-        bounded = _estimate_bounded(table[:, -1], bounds, plan, rng, fraction=COLUMNS_FRACTION / 2)
+        bounded = _estimate_bounded(table[:, -1], weights, bounds, plan, rng, fraction=COLUMNS_FRACTION / 2)
 
     sigma = _count_sigma(len(columns), plan, has_bounds=bounds is not None)
     counts = np.zeros_like(empty.counts)
     for index, column in enumerate(columns):
-        noise = np.rint(rng.normal(CELLS) * sigma * NOISE_FACTORS)
-        counts[index] = count_values(table[:, column]) + noise.astype(np.int64)
+        noise = rng.normal(CELLS) * sigma * NOISE_FACTORS
+        # Rounded only after the noise: whole noise would not hide a fraction, and rounding would raise the sensitivity.
+        counts[index] = np.rint(count_values(table[:, column], weights) + noise)
     return dataclasses.replace(empty, variance=math.ceil(sigma * sigma), counts=counts, bounded=bounded)
 
 
@@ -59,22 +69,33 @@ def column_noise_warning(columns: int, plan: PrivacyPlan, *, has_bounds: bool) -
 def _count_sigma(columns: int, plan: PrivacyPlan, *, has_bounds: bool) -> float:
     """Return the sigma of the counts of this many columns. A bounded column's sums take half of the budget."""
     fraction = COLUMNS_FRACTION / 2 if has_bounds else COLUMNS_FRACTION
-    return plan.sigma_for(fraction) * math.sqrt(columns)
+    return _max_rows(plan) * plan.sigma_for(fraction) * math.sqrt(columns)
+
+
+def _max_rows(plan: PrivacyPlan) -> int:
+    """Return the most that one privacy unit adds to a count of rows."""
+    return plan.max_rows or 1
 
 
 def _estimate_bounded(
-    values: NDArray[np.floating], bounds: tuple[float, float], plan: PrivacyPlan, rng: SecureRandom, fraction: float
+    values: NDArray[np.floating],
+    weights: Weights,
+    bounds: tuple[float, float],
+    plan: PrivacyPlan,
+    rng: SecureRandom,
+    *,
+    fraction: float,
 ) -> ColumnSums:
-    """Estimate mean and standard deviation from noisy sums of the values and their squares, each of sensitivity 1."""
+    """Estimate mean and standard deviation from noisy sums of the values and their squares."""
     low, high = bounds
     middle = sum(bounds) / 2
     half_width = (high - low) / 2
     scaled = (values.astype(np.float64) - middle) / half_width
     scaled = scaled.clip(-1, 1)
-    sums = np.array([scaled.sum(), np.square(scaled).sum()])
+    sums = np.array([weights @ scaled, weights @ np.square(scaled)])
 
     # Round the sums and the noise to a fixed grid, so that low-order bits leak nothing (see ``DpSgdLoop._add_noise``).
-    sigma = plan.sigma_for(fraction) * math.sqrt(2)
+    sigma = _max_rows(plan) * plan.sigma_for(fraction) * math.sqrt(2)
     rounded_sums = np.rint(_FIXED_POINT_SCALE * sums)
     rounded_noise = np.rint(_FIXED_POINT_SCALE * sigma * rng.normal(2))
     total, squares = (rounded_sums + rounded_noise) / _FIXED_POINT_SCALE

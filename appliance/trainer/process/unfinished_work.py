@@ -41,6 +41,7 @@ class StoredResult(msgspec.Struct, frozen=True, omit_defaults=True):
         started_at, kind: those of the order.
         config: ``Trainer.config_digest``.
         report: the state of the data from which the result was computed.
+        failure: why a private round has failed after it was charged. It then has no weights.
     """
 
     started_at: float
@@ -51,6 +52,7 @@ class StoredResult(msgspec.Struct, frozen=True, omit_defaults=True):
     counts: bytes = b""
     withheld_counts: bytes = b""
     report: DataReport | None = None
+    failure: str = ""
 
 
 _result_decoder = msgspec.msgpack.Decoder(StoredResult)

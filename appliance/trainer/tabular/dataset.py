@@ -51,7 +51,8 @@ class Dataset:
     Attributes:
         inputs: the features that train and validate; see ``merge_small_groups``. Keys and sides follow ``features``.
         notes: the report on the file, for this site's operator.
-        group_names: the distinct values of the column ``split.group``.
+        group_column: ``split.group``, or the ``id`` of a study by person that has no other split; empty for none.
+        group_names: the distinct values of that column.
         groups: each row's index into ``group_names``; None if the study does not split by group.
         times: each row's ``split.time``, or the earliest of its group; None if the study does not split by time.
         start: the time at which the validation set begins; None if the study does not split by time.
@@ -59,7 +60,8 @@ class Dataset:
         outside_cohort, has_declared_groups, shortage: see ``SampleIdentity``.
         uses_fallback: whether the file lacks the column ``split.group``, so that ``groups`` is None.
         is_kept, persons: for all rows of the file, whether they are in this dataset, and their persons.
-        declared_persons: ``Samples.persons`` of the rows; None without a declared ``id``, and with a privacy budget.
+        declared_persons: ``Samples.persons`` of the rows; None without a declared ``id``, and if the privacy unit is
+            the row.
     """
 
     path: Path
@@ -67,6 +69,7 @@ class Dataset:
     inputs: NDArray[np.float32]
     labels: Labels
     notes: list[str]
+    group_column: str
     group_names: list[str]
     groups: NDArray[np.int64] | None
     times: NDArray[np.float64] | None
@@ -125,19 +128,24 @@ def read_dataset(
     mode: ReadMode = ReadMode.INFERRED,
     *,
     allows_small_cohort: bool = False,
+    by_person: bool = False,
 ) -> Dataset:
-    """Read a file's rows in the cohort, except the rows without a label, group or time. Raises OperatorError."""
+    """Read a file's rows in the cohort, except the rows without a label, group or time. Raises OperatorError.
+
+    ``by_person`` if the privacy unit is the person. The rows without one are then left out too.
+    """
     split = options.split or Split()
-    table = _read_with_split_columns(path, options, mapping, mode)
+    table = _read_with_split_columns(path, options, mapping, mode, by_person=by_person)
+    person_column = declared_id(table) if by_person else ""
+    group_column = _choose_group_column(table, split, person_column)
 
     group_names: list[str] = []
     groups = None
     times = None
-    split_columns = []  # each column's name, and a mask of the rows that have a value
-    if split.group and not uses_fallback(table, split):
-        group_names, groups = table.identifier_column(split.group)
-        is_named = np.array([name != "" for name in group_names])
-        split_columns.append((split.group, is_named[groups]))
+    # Each column's name, and a mask of the rows that have a value.
+    split_columns = [(name, _has_identifier(table, name)) for name in (person_column, group_column) if name]
+    if group_column:
+        group_names, groups = table.identifier_column(group_column)
     if split.time:
         times = table.time_column(split.time)
         split_columns.append((split.time, ~np.isnan(times)))
@@ -153,7 +161,7 @@ def read_dataset(
     features = feature_matrix(table, options)
 
     notes = format_report(table, options)
-    notes += map(warning_line, lacking_column_warnings(table, split))
+    notes += map(warning_line, [] if by_person else lacking_column_warnings(table, split))
     notes += map(warning_line, copies)
 
     keep, warnings = _select_splittable(table, keep, split_columns, needs_rows=needs_rows)
@@ -193,6 +201,7 @@ def read_dataset(
         inputs=inputs,
         labels=labels[rows],
         notes=notes,
+        group_column=group_column,
         group_names=group_names,
         groups=None if groups is None else groups[rows],
         times=None if times is None else times[rows],
@@ -200,12 +209,25 @@ def read_dataset(
         identified=identify_rows(table, split, is_used=keep),
         outside_cohort=outside_cohort,
         uses_fallback=uses_fallback(table, split),
-        has_declared_groups=mapping.is_id(split.group or ""),
+        has_declared_groups=mapping.is_id(group_column or split.group or ""),
         shortage=shortage,
         is_kept=keep,
         persons=persons,
-        declared_persons=_read_declared_persons(table, keep) if mode is ReadMode.INFERRED else None,
+        declared_persons=_read_declared_persons(table, keep) if mode is ReadMode.INFERRED or by_person else None,
     )
+
+
+def _choose_group_column(table: Table, split: Split, person_column: str) -> str:
+    """Return ``Dataset.group_column``. A split by rows numbers their copies, by which one person would move others."""
+    if split.group and not uses_fallback(table, split):
+        return split.group
+    return "" if split.time else person_column
+
+
+def _has_identifier(table: Table, column: str) -> NDArray[np.bool_]:
+    names, indices = table.identifier_column(column)
+    is_named = np.array([name != "" for name in names])
+    return is_named[indices]
 
 
 def _read_declared_persons(table: Table, is_kept: NDArray[np.bool_]) -> NDArray[np.int64] | None:
@@ -216,11 +238,13 @@ def _read_declared_persons(table: Table, is_kept: NDArray[np.bool_]) -> NDArray[
     return hash_persons(names)[indices[is_kept]]
 
 
-def _read_with_split_columns(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode) -> Table:
+def _read_with_split_columns(
+    path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode, *, by_person: bool
+) -> Table:
     split = options.split or Split()
     group_columns = [split.group] if split.group else []
     time_columns = [split.time] if split.time else []
-    return read_table(path, options, mapping, mode, identifiers=group_columns, times=time_columns)
+    return read_table(path, options, mapping, mode, identifiers=group_columns, times=time_columns, by_person=by_person)
 
 
 def _select_keys(
@@ -340,7 +364,7 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
         training_groups = {training.group_names[index] for index in np.unique(training.groups)}
         validation_groups = {validation.group_names[index] for index in np.unique(validation.groups)}
         if shared := len(training_groups & validation_groups):
-            warnings.append(f"{shared} values of {split.group} also occur in the training file")
+            warnings.append(f"{shared} values of {training.group_column} also occur in the training file")
 
     if training.identified and validation.identified and training.identified.copy_numbers is None:
         is_shared = is_in(validation.identified.keys, training.identified.keys)
@@ -429,7 +453,7 @@ def _class_labels(table: Table, options: Options, persons: PersonKeys) -> tuple[
         if options.where and is_few(count_persons(is_unknown, persons)):
             table.file.warnings.append(f"{count} rows are left out. {message}")
         else:
-            table.report_invalid(count=count, message=message, problem="unknown-class")
+            table.report_invalid(is_unknown, message, problem="unknown-class")
 
     class_by_value = np.array([classes.get(value, -1) for value in values], np.int16)
     class_indices = class_by_value[indices]

@@ -16,10 +16,13 @@ from appliance.common.small_counts import MAX_INVALID_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, is_blank, is_text
+from appliance.tables.equal_rows import count_distinct
 from appliance.tables.errors import InvalidValueError
 from appliance.tables.file_formats import open_table
+from appliance.tables.identifiers import declared_id
 from appliance.tables.non_data_rows import find_data_rows, leave_out_headers, probe_columns
 from appliance.tables.numeric_column import NumericColumn
+from appliance.tables.person_rows import NO_PERSON, number_persons
 from appliance.tables.private_column import PrivateColumn
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
@@ -42,8 +45,10 @@ class PrivateTable(Table):
         optional: str,
         options: Options,
         strict: bool,
+        by_person: bool = False,
     ) -> None:
-        """See ``Table``. With ``strict``, a single invalid row is an error."""
+        """See ``Table``. With ``strict``, a single invalid row is an error. ``by_person`` counts invalid persons."""
+        self._by_person = by_person
         self._options = options
         self._has_labels = True
         self._is_strict = strict
@@ -61,7 +66,10 @@ class PrivateTable(Table):
         probe = self.file.read(probe_columns(self.file))
         self.num_rows = len(probe[0])
         for reason, lines in self.file.invalid_lines.items():
-            self.report_invalid(len(lines), f"{self._path}: line {lines[0]} {reason}")
+            # Such lines have no readable person, so they may all be one person's.
+            is_many = not self._by_person and _is_many(len(lines), total=self.num_rows)
+            message = _with_count(f"{self._path}: line {lines[0]} {reason}", len(lines))
+            self._report(message, is_error=self._is_strict or is_many)
 
         if self._optional or not self.num_rows:  # predictions stay at the site, so they can leave out totals
             super()._select_rows(keep_empty=keep_empty)
@@ -122,7 +130,7 @@ class PrivateTable(Table):
                 location = self.location(int(is_invalid.argmax()))
                 site_name = escape_unprintable(self._unique_names[index])
                 message = f"{location}: {site_name} {cell.problem}"
-                self.report_invalid(int(is_invalid.sum()), message, needs_format=cell.needs_format)
+                self.report_invalid(is_invalid, message, needs_format=cell.needs_format)
         return converted
 
     def numbers(self, name: str) -> NDArray[np.float64]:
@@ -139,7 +147,7 @@ class PrivateTable(Table):
 
     def report_invalid(
         self,
-        count: int,
+        rows: Mask,
         message: str,
         problem: DataProblem = "unreadable-values",  # noqa: ARG002 - other sites must not learn it
         *,
@@ -148,14 +156,28 @@ class PrivateTable(Table):
         """Warn of a few invalid rows, or raise OperatorError; see ``MAX_INVALID_ROWS``."""
         if not self._has_labels:
             return
-        if count > 1:
-            message += f" ({count} invalid rows)"
-        tolerated = min(MAX_INVALID_ROWS, self.num_rows / 2)
-        is_error = self._is_strict or count > tolerated
-        self._report(message, is_error=is_error, needs_format=needs_format)
+        all_rows = np.ones(self.num_rows, np.bool_)
+        is_many = _is_many(self._count_units(rows), total=self._count_units(all_rows))
+        message = _with_count(message, int(rows.sum()))
+        self._report(message, is_error=self._is_strict or is_many, needs_format=needs_format)
+
+    def _count_units(self, rows: Mask) -> int:
+        """Return the number of privacy units that have some rows."""
+        if not self._by_person:
+            return int(rows.sum())
+        persons = number_persons([self], declared_id(self))[rows]
+        return count_distinct(persons[persons != NO_PERSON])
 
     def _report(self, message: str, *, is_error: bool, needs_format: bool = False) -> None:
         if is_error:
             raise InvalidValueError(message, needs_format=needs_format)
         if message not in self.file.warnings:
             self.file.warnings.append(message)
+
+
+def _is_many(invalid: int, *, total: int) -> bool:
+    return invalid > min(MAX_INVALID_ROWS, total / 2)
+
+
+def _with_count(message: str, rows: int) -> str:
+    return f"{message} ({rows} invalid rows)" if rows > 1 else message

@@ -1,6 +1,6 @@
 """Computes a site's noisy answer to a round of private trees (``aggregation.trees.private.queries``).
 
-A row's contribution is bounded for any base model, also one that a Byzantine leader has made up.
+A privacy unit's contribution is bounded for any base model, also one that a Byzantine leader has made up.
 """
 
 from collections.abc import Callable
@@ -11,6 +11,8 @@ from appliance.aggregation.trees.forest import Floats, Forest, Integers
 from appliance.aggregation.trees.private.binning import count_rows
 from appliance.aggregation.trees.private.queries import channel_scales, private_query
 from appliance.dp_sgd.secure_random import SecureRandom
+from appliance.trainer.privacy.accounting import PrivacyPlan
+from appliance.trainer.privacy.persons import bounding_weights, number_units
 from appliance.trainer.task import Samples
 from appliance.trainer.trees.model import TreeModel
 from appliance.trainer.trees.score_cache import ScoredRows
@@ -18,14 +20,31 @@ from appliance.trainer.trees.score_cache import ScoredRows
 _GRID = 2.0**20
 """Contributions and noise are multiples of 1 / ``_GRID``. Their sums are then exact, so the low-order bits reveal
 nothing (Mironov 2012)."""
+_EVENT_BOUND = 3
+"""An event's row has a norm of up to 1. A person's others add up to about 3.5 times the cumulative hazard."""
 
 
 class PrivateSiteSums:
     """Computes the sums over one site's training rows."""
 
-    def __init__(self, training: Samples) -> None:
+    def __init__(self, training: Samples, plan: PrivacyPlan | None = None) -> None:
+        """Without a plan, each row is a privacy unit."""
         self._training = training
         self._scored = ScoredRows(training.features)
+        self._units = np.arange(len(training))
+        self._max_rows = 1
+        self._has_single_events = False
+        if plan is not None and plan.max_rows:
+            self._units = number_units(training, plan)
+            self._max_rows = plan.max_rows
+            self._has_single_events = plan.has_single_events
+
+    def row_scale(self, forest: Forest) -> int:
+        """Return the factor for a round's noisy sums that turns its counts into rows.
+
+        The leaves need only ratios. They stay unscaled, so that one site's large bound can't add noise for all.
+        """
+        return self._max_rows if forest.counting_rounds else 1
 
     def compute(self, model: TreeModel, heartbeat: Callable[[], object]) -> Floats:
         """Return the exact sums of the model's next round, as a flat array."""
@@ -36,21 +55,36 @@ class PrivateSiteSums:
         features = self._training.features
         targets = self._training.targets.numpy()
 
+        weights = bounding_weights(self._units, self._max_rows)
         if len(sums.classes):
-            sums.classes[:] = np.bincount(targets, minlength=forest.classes)
+            sums.classes[:] = np.bincount(targets, weights, minlength=forest.classes)
         for feature, counts in sums.counts.items():
             heartbeat()
-            counts[:] = count_rows(forest, feature, features[:, feature].numpy())
+            counts[:] = count_rows(forest, feature, features[:, feature].numpy(), weights)
         if not query.trees:
             return values
 
+        # A person's rows may be in several chunks, so the weights need a pass of their own.
+        weights = self._gradient_weights(model, heartbeat)
         for rows, chunk in self._scored.chunks(model, heartbeat):
-            channels = _channels(forest, chunk.scores, targets[rows])
+            weighted = _channels(forest, chunk.scores, targets[rows]) * weights[rows]
+            channels = np.trunc(weighted * _GRID) / _GRID  # towards 0, so that the norm can't grow
             for tree, totals in zip(query.trees, sums.leaves, strict=True):
                 leaves = tree.leaf_by_bin[chunk.bins[tree.feature]]
                 by_channel = [np.bincount(leaves, channel, minlength=tree.leaf_count) for channel in channels]
                 totals[:] += np.reshape(by_channel, totals.shape)
         return values
+
+    def _gradient_weights(self, model: TreeModel, heartbeat: Callable[[], object]) -> Floats:
+        """Return each row's weight in the sums of the leaves."""
+        if not self._has_single_events:
+            return bounding_weights(self._units, self._max_rows)
+
+        targets = self._training.targets.numpy()
+        norms = np.zeros(len(targets))
+        for rows, chunk in self._scored.chunks(model, heartbeat):
+            norms[rows] = np.linalg.norm(_channels(model.forest, chunk.scores, targets[rows]), axis=0)
+        return bounding_weights(self._units, _EVENT_BOUND, norms)
 
 
 def add_noise(forest: Forest, sums: Floats, sigma: float, rng: SecureRandom) -> Floats:
@@ -77,5 +111,4 @@ def _channels(forest: Forest, scores: Floats, targets: Integers) -> Floats:
 
     norms = np.linalg.norm(by_row, axis=1, keepdims=True)
     clipped = by_row / norms.clip(min=1)
-    rounded = np.trunc(clipped * _GRID) / _GRID  # towards 0, so that the norm can't grow
-    return np.ascontiguousarray(rounded.T)
+    return np.ascontiguousarray(clipped.T)

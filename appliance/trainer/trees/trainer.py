@@ -104,7 +104,7 @@ class TreeTrainer(Trainer):
         self.evaluator.batch_size = CHUNK_ROWS
         self._sums = SiteSums(self.task, self.options)
         training = self.task.training
-        self._private_sums = PrivateSiteSums(training)
+        self._private_sums = PrivateSiteSums(training, None if account is None else account.plan)
         self._value_counts: ValueCounts = {}
         if account is None:
             self._value_counts = count_own_values(self.options, training.features.numpy(), training.targets.numpy())
@@ -203,11 +203,12 @@ class TreeTrainer(Trainer):
 
     def _private_update(self, model: TreeModel, account: PrivacyAccount, heartbeat: HeartbeatCallback) -> Floats:
         sums = self._private_sums.compute(model, heartbeat)
-        noisy = add_noise(model.forest, sums, account.plan.noise, account.rng)
+        scale = self._private_sums.row_scale(model.forest)
+        noisy = scale * add_noise(model.forest, sums, account.plan.noise, account.rng)
 
         # The total has each value of ``noisy`` times this factor, and therefore the factor's square as the variance.
         factor = update_weight(self.study, self.samples) / self.samples
-        private_query(model.forest).split(noisy).variance[:] = factor
+        private_query(model.forest).split(noisy).variance[:] = factor * scale**2
         return noisy / self.samples
 
     def dry_run(self, model: bytes) -> str:

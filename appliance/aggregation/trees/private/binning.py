@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Array
 from appliance.aggregation.trees.binning import bin_codes
-from appliance.aggregation.trees.forest import MAX_BINS, Floats, Forest, Integers
+from appliance.aggregation.trees.forest import MAX_BINS, Floats, Forest
 
 _POWERS = np.ldexp(1.0, 2 * np.arange(-6, 17))
 _FIRST_GRID = np.concatenate([-_POWERS[::-1], [0], _POWERS])
@@ -51,14 +51,14 @@ def cell_count(forest: Forest, feature: int) -> int:
     return int(forest.code_counts[feature - forest.numeric_features])
 
 
-def count_rows(forest: Forest, feature: int, values: Array) -> Integers:
-    """Return the histogram of a feature's values."""
+def count_rows(forest: Forest, feature: int, values: Array, weights: Floats | None = None) -> Floats:
+    """Return the histogram of a feature's values, each of which counts with its weight."""
     if feature < forest.numeric_features:
         positions = np.searchsorted(_edges(forest, feature), values)
         cells = np.where(np.isnan(values), 0, 1 + positions)
     else:
         cells = values.astype(np.int64)
-    return np.bincount(cells, minlength=cell_count(forest, feature))
+    return np.bincount(cells, weights, minlength=cell_count(forest, feature)).astype(np.float64)
 
 
 def choose_bins(forest: Forest, feature: int, counts: Floats, sigma: float) -> FeatureBins:
