@@ -12,6 +12,7 @@ from appliance.drafting.draft import short_path
 from appliance.drafting.study_text import UNIT_NOTE
 from appliance.protocol.metric_noise import min_column_rows, min_validation_rows, tree_round_sigma
 from appliance.study_setup.study_file import parse_valid_study
+from appliance.tables.identifiers import declared_id
 from appliance.tables.table import Table
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.private_table import PrivateTable
@@ -19,8 +20,17 @@ from appliance.trainer.tabular.private_table import PrivateTable
 _MIN_TREES_PER_COLUMN = 3
 
 
+def count_units(table: Table) -> int:
+    """Return the number of a table's persons if its dataset declares an ``id``, or else of its rows."""
+    column = declared_id(table)
+    if not column:
+        return table.num_rows
+    names, _ = table.identifier_column(column)
+    return len(names) - names.count("")
+
+
 class PrivateDraft:
-    """Reviews the text of a private study for sites of given sizes."""
+    """Reviews the text of a private study for sites of given sizes, which are in privacy units."""
 
     def __init__(
         self, text: str, sites: int, rows_by_site: Mapping[str, int], validation_rows: Mapping[str, int]
@@ -42,6 +52,7 @@ class PrivateDraft:
         yield "", f"it does not cover {uncovered}"
         total_rows = round(self._needed_rows / self._options.held_out)
         yield "metrics", f"need about {self._needed_rows} validation rows at a site, or {total_rows} rows in all"
+        yield "", "with id, these numbers and those of the warnings are persons"
 
     def warnings(self) -> Iterator[str]:
         too_small = [site for site, rows in self._validation_rows.items() if rows < self._needed_rows]
