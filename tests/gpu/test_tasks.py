@@ -15,7 +15,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from appliance.common.clock import system_clock
-from appliance.common.errors import OperatorError
+from appliance.dp_sgd.noise_alone import NoiseAloneError
 from appliance.protocol.settings import Data, Machine, Training
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
@@ -281,7 +281,7 @@ def test_personalization_does_not_break_the_device_of_a_private_study(tmp_path):
 
 
 def test_private_round_without_a_usable_sample_fails_without_breaking_the_device(tmp_path):
-    with pytest.raises(OperatorError, match="every training sample"):
+    with pytest.raises(NoiseAloneError):
         train(private_trainer(task_with_defect("token", slice(None)), tmp_path))
 
 

@@ -20,8 +20,8 @@ from appliance.trainer.trees.score_cache import ScoredRows
 _GRID = 2.0**20
 """Contributions and noise are multiples of 1 / ``_GRID``. Their sums are then exact, so the low-order bits reveal
 nothing (Mironov 2012)."""
-_EVENT_BOUND = 3
-"""An event's row has a norm of up to 1. A person's others add up to about 3.5 times the cumulative hazard."""
+_EVENT_BOUND = 1.5
+"""An event's gradient is at most 1. The person's others have the opposite sign, and sum to the cumulative hazard."""
 
 
 class PrivateSiteSums:
@@ -65,9 +65,9 @@ class PrivateSiteSums:
             return values
 
         # A person's rows may be in several chunks, so the weights need a pass of their own.
-        weights = self._gradient_weights(model, heartbeat)
+        weights = self._channel_weights(model, heartbeat)
         for rows, chunk in self._scored.chunks(model, heartbeat):
-            weighted = _channels(forest, chunk.scores, targets[rows]) * weights[rows]
+            weighted = _channels(forest, chunk.scores, targets[rows]) * weights[:, rows]
             channels = np.trunc(weighted * _GRID) / _GRID  # towards 0, so that the norm can't grow
             for tree, totals in zip(query.trees, sums.leaves, strict=True):
                 leaves = tree.leaf_by_bin[chunk.bins[tree.feature]]
@@ -75,16 +75,33 @@ class PrivateSiteSums:
                 totals[:] += np.reshape(by_channel, totals.shape)
         return values
 
-    def _gradient_weights(self, model: TreeModel, heartbeat: Callable[[], object]) -> Floats:
-        """Return each row's weight in the sums of the leaves."""
+    def _channel_weights(self, model: TreeModel, heartbeat: Callable[[], object]) -> Floats:
+        """Return the weights of the rows' ``_channels``: [1 or channels, rows]."""
         if not self._has_single_events:
-            return bounding_weights(self._units, self._max_rows)
+            return bounding_weights(self._units, self._max_rows)[None]
 
         targets = self._training.targets.numpy()
-        norms = np.zeros(len(targets))
+        channels = np.zeros((2, len(targets)))
         for rows, chunk in self._scored.chunks(model, heartbeat):
-            norms[rows] = np.linalg.norm(_channels(model.forest, chunk.scores, targets[rows]), axis=0)
-        return bounding_weights(self._units, _EVENT_BOUND, norms)
+            channels[:, rows] = _channels(model.forest, chunk.scores, targets[rows])
+        return _event_weights(self._units, gradients=channels[0], hessians=channels[1])
+
+
+def _event_weights(persons: Integers, *, gradients: Floats, hessians: Floats) -> Floats:
+    """Return weights [2, rows] with which a person's sums have a norm of at most 1, whatever the rows' leaves are.
+
+    The Hessians get what the gradients leave of that norm. They only set the size of a step, so they bias nothing.
+    """
+    # Gradients of opposite signs cancel within a leaf, so the norm is largest with one leaf for each sign.
+    positive = np.bincount(persons, gradients.clip(min=0))
+    negative = np.bincount(persons, gradients.clip(max=0))
+    gradient_norms = np.hypot(positive, negative)
+    gradient_weights = 1 / np.maximum(gradient_norms, _EVENT_BOUND)
+
+    remainders = np.sqrt(1 - np.square(gradient_weights * gradient_norms).clip(max=1))
+    hessian_norms = np.bincount(persons, hessians).clip(min=1 / _GRID)
+    hessian_weights = np.minimum(remainders / hessian_norms, 1 / _EVENT_BOUND)
+    return np.stack([gradient_weights, hessian_weights])[:, persons]
 
 
 def add_noise(forest: Forest, sums: Floats, sigma: float, rng: SecureRandom) -> Floats:
