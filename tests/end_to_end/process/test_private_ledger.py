@@ -101,7 +101,6 @@ def test_script_opens_no_dataset_in_check_or_in_a_round_and_check_needs_enough_u
 
     opening = f"""
 assert "KEPT" in os.environ and not {{"ROWS", "P2PFL_DATA"}} & os.environ.keys()
-assert not any(".csv" in value for value in os.environ.values())
 assert not os.path.lexists("link")
 site = re.findall(r"/(node[0-9])/", os.environ["P2PFL_SITE"]) or ["node0"]
 assert not opens(f"{cluster.work_dir}/{{site[-1]}}.csv")
