@@ -100,7 +100,7 @@ def _start_own_server() -> socket.socket:
     with server_end:
         process = subprocess.Popen(  # noqa: S603 - this package's own module
             [sys.executable, "-P", "-m", _SERVER_MODULE],
-            stdin=server_end,
+            stdin=server_end.fileno(),
             env=environment,
             start_new_session=True,  # so that Ctrl-C prints only the script's traceback
         )

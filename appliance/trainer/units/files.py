@@ -34,7 +34,7 @@ def list_files(root: Path, data: Data, unit: PrivacyUnit) -> UnitSet:
 def list_images(data: Data, unit: PrivacyUnit) -> list[UnitSet]:
     """Return the labelled images of ``path``, and then those of ``held_out`` if it is set. Raises OperatorError."""
     sets = []
-    for listing in list_dataset(data, LabelQuery(is_private=True)):
+    for listing in list_dataset(data, LabelQuery(is_private=True, by_person=unit == "person")):
         images = _group_files(listing.root, listing.images, unit)
         if listing.errors:
             images.warnings.append(_INVALID_WARNING)

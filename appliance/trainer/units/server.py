@@ -5,7 +5,7 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import msgspec
 
@@ -28,7 +28,8 @@ Begin = Callable[[BeginRequest, int, PrivacyUnit], Grant]
 log = logging.getLogger(__name__)
 
 
-class ScriptLedger(NamedTuple):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptLedger:
     """The methods of a ``ScriptAccount``. Without ``begin``, the script can only create an initial model."""
 
     count: Callable[[int, PrivacyUnit], int]
