@@ -48,6 +48,18 @@ PRIVATE_STUDIES = {
     "network 1": "Network, epsilon 1",
     "network 3": "Network, epsilon 3",
 }
+PERSON_TABLES = {
+    "periods": "years until death",
+    "repeated": "repeated measures",
+    "constant": "one label for each person",
+    "single": "one row for each person",
+}
+PERSON_STUDIES = {
+    "trees person": "Trees by person",
+    "trees row": "Trees by row",
+    "network person": "Network by person",
+    "network row": "Network by row",
+}
 PEERS = {
     "ours-sum": "p2pfl-node, secure aggregation",
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
@@ -480,6 +492,27 @@ BLOCKS: Mapping[str, str] = {
                 *(f"{{private_tables[{name} {case}].mean:.3f}}" for case in PRIVATE_STUDIES),
             )
             for name, label in PRIVATE_TABLES.items()
+        ),
+    ),
+    "private_persons": _table(
+        ("AUROC; observed/expected", *PERSON_STUDIES.values()),
+        (
+            (
+                label,
+                *(
+                    f"{{private_persons[{name} {case} auroc].mean:.3f}}; "
+                    f"{{private_persons[{name} {case} ratio].mean:.2f}}"
+                    for case in PERSON_STUDIES
+                ),
+            )
+            for name, label in PERSON_TABLES.items()
+        ),
+    ),
+    "private_periods": _table(
+        ("Observed/expected deaths", *PERSON_STUDIES.values()),
+        (
+            (period, *(f"{{private_persons[periods {case} {period}].mean:.2f}}" for case in PERSON_STUDIES))
+            for period in ("years 1 to 2", "years 3 to 5", "later years")
         ),
     ),
     "private_sites": _table(

@@ -240,5 +240,6 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "verification": Benchmark("python -m bench.verification_cost", _by_case),
     "analysis_history": Benchmark("python -m bench.analysis_history", _by_case),
     "private_tables": Benchmark("python -m bench.private_tables DATA --runs 1", dict, opt_in=True),
+    "private_persons": Benchmark("python -m bench.private_persons --runs 2", dict, opt_in=True),
     "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 1 --out OUT", _peers, opt_in=True),
 }

@@ -40,7 +40,7 @@ DATASETS = {"rows": Data()}
 
 @pytest.fixture(autouse=True)
 def quick_calibration(monkeypatch):
-    def calibrate(study, sigma, rows, cases):
+    def calibrate(study, sigma, rows, cases, **_):
         delta = study.privacy.delta
         return PrivacyPlan(delta=delta, whole=sigma, rows=rows, cases=cases, rounds=2, steps=1, rate=1.0, noise=8.0)
 
