@@ -13,11 +13,11 @@ from appliance.protocol.settings import Data
 Indices = NDArray[np.int64]
 
 
-def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed: int) -> list[Indices]:
+def partition(labels: NDArray[np.integer], shards: int, alpha: float | None, seed: int) -> list[Indices]:
     """Partition samples into disjoint, non-empty shards that cover the dataset.
 
     Args:
-        labels: uint8 [samples].
+        labels: [samples].
         shards: the number of shards, at most the number of samples.
         alpha: the concentration of the Dirichlet distribution; None for IID.
         seed: the same seed gives the same partition.
@@ -39,7 +39,7 @@ def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed:
     return [np.sort(part) for part in parts]
 
 
-def select_persons(persons: Indices, labels: NDArray[np.uint8], data: Data, alpha: float | None) -> Indices:
+def select_persons(persons: Indices, labels: NDArray[np.integer], data: Data, alpha: float | None) -> Indices:
     """Return the samples of a dataset's shard in a ``partition`` of the persons, by the label of their first sample."""
     _, first_samples = np.unique(persons, return_index=True)
     first_samples.sort()  # the persons' numbers differ between processes
@@ -56,7 +56,7 @@ def _iid(samples: int, shards: int, rng: np.random.Generator) -> list[Indices]:
     return np.array_split(rng.permutation(samples), shards)
 
 
-def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, rng: np.random.Generator) -> list[Indices]:
+def _dirichlet(labels: NDArray[np.integer], shards: int, alpha: float, rng: np.random.Generator) -> list[Indices]:
     """Split each class by proportions drawn from a symmetric Dirichlet distribution.
 
     Source: Yurochkin et al. 2019, "Bayesian Nonparametric Federated Learning of Neural Networks", section 4. For the
