@@ -89,9 +89,8 @@ def test_script_that_fails_after_each_charge_keeps_most_of_its_budget(cluster):
 
 
 @pytest.mark.skipif(not has_landlock(), reason="needs Landlock")
-def test_script_opens_no_dataset_in_check_or_in_a_round_and_check_needs_enough_units(cluster):
-    other = cluster.work_dir / "other"
-    other.mkdir()
+def test_script_opens_no_dataset_in_check_or_in_a_round_and_check_needs_enough_units(cluster, tmp_path_factory):
+    other = tmp_path_factory.mktemp("other")  # the working directory is on the import path, and so can be listed
     (other / "rows").write_text("1")
     for node in cluster.nodes.values():
         table = node.config.data["table"]
