@@ -98,7 +98,7 @@ def make_samples(records):
     return zip(torch.tensor(records["x"]), records["y"], strict=True)
 
 
-OWN_DATASET = TensorDataset(torch.ones(ROWS, 3), torch.arange(ROWS) % 2)
+OWN_DATASET = TensorDataset(torch.ones(ROWS, 3), torch.zeros(ROWS, dtype=torch.int64))
 
 
 class Script:
