@@ -73,7 +73,8 @@ def calibrate_once(study, *arguments, max_rows):
 
 
 def make_study(options=CLASSES, *, epsilon=8.0, last=1, name="s", **fields):
-    fields.setdefault("training", Training(batch_size=10**6))  # one step, which draws everybody
+    if "model" not in options:
+        fields.setdefault("training", Training(batch_size=10**6))  # one step, which draws everybody
     fields.setdefault("rounds", Rounds(last=last))
     task = TaskSettings("tabular", data="rows", options=options)
     return Study(name, task=task, privacy=Privacy("sum", epsilon=epsilon), **fields)

@@ -83,7 +83,7 @@ def test_failing_sample_counts_as_absent_and_fails_only_the_check(sample, index)
         trainer.dry_run(trainer.initial_model())
 
 
-@pytest.mark.parametrize(("part", "name"), [("training", "training"), ("held_out", "validation")])
+@pytest.mark.parametrize(("part", "name"), [("training", "noise alone"), ("held_out", "validation")])
 def test_task_that_fails_on_all_samples_fails_the_round(part, name):
     with pytest.raises(OperatorError, match=name):
         train(noiseless(picky, **{part: Samples(FEATURES + 99, LABELS)}))
