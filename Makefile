@@ -17,10 +17,11 @@
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
 # make repo KEY=...   a dnf repository of them in dist/repo, signed with that key of gpg
 
-VERSIONS := 3.11 3.12 3.13 3.14
+VERSIONS := 3.14 3.13 3.12 3.11
+DEFAULT_VERSION := $(shell cat .python-version)
 IS_SUPPORTED := import sys; sys.exit("%d.%d" % sys.version_info[:2] not in "$(VERSIONS)".split())
 # Each candidate is run, because pyenv puts commands on the PATH that fail.
-PYTHON ?= $(shell for each in $(VERSIONS:%=python%) python3; do $$each -c '$(IS_SUPPORTED)' 2>/dev/null && command -v $$each && break; done)
+PYTHON ?= $(shell for each in $(addprefix python,$(DEFAULT_VERSION) $(VERSIONS) 3); do $$each -c '$(IS_SUPPORTED)' 2>/dev/null && command -v $$each && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 # Without PEP 517, pip 23.0 prints a deprecation warning for each package that has no wheel.
@@ -60,14 +61,12 @@ TRAINER_TESTS := $(addprefix tests/unit/site/test_,federated_adapter.py federate
 SOURCE_ONLY := autograd-gamma sdnotify
 DEEPSPEED := 0.20.4
 FLOWER_OLDEST := 1.23.0
-FLOWER_NEWEST := 1.42.0
+FLOWER_NEWEST := 1.47.0
 # For the apps in the style of Flower's quickstarts. datasets needs an older huggingface_hub than the transformers of .venv allows.
 FLOWER_APP_PACKAGES := flwr-datasets==0.6.1 datasets==4.8.5 huggingface_hub==1.33.0 transformers==5.24.1
 FLOWER_APPS := $(PYTHONS)/flower-newest/.apps
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
-# conda-forge builds Python with profile-guided optimization, as RHEL does. pyenv does not, which slows every test.
-CI_PYTHON := $(PYTHONS)/ci/bin/python3.11
 # Otherwise each of the tests' many processes compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -85,13 +84,10 @@ setup: $(READY)
 setup-fuzz: $(FUZZER)
 
 # Everything that .ci/run needs, with the downloads in parallel. Python compiles the modules that the tests import.
-setup-ci: $(CI_PYTHON)
-	$(MAKE) --jobs 4 --keep-going PYTHON="$(CURDIR)/$(CI_PYTHON)" INSTALL_OPTIONS=--no-compile \
+setup-ci:
+	$(MAKE) --jobs 4 --keep-going INSTALL_OPTIONS=--no-compile \
 		setup setup-debian setup-history setup-flower setup-guests $(ACTIONLINT)
 	$(MAKE) $(BIN)/mkdocs
-
-$(CI_PYTHON):
-	micromamba create --yes --quiet --prefix "$(CURDIR)/$(PYTHONS)/ci" --override-channels --channel conda-forge python=3.11
 
 # Unlike tinyproxy, tinyproxy-bin installs no service. The story of examples/slurm starts its own daemons.
 setup-debian: export DEBIAN_FRONTEND := noninteractive
@@ -112,7 +108,7 @@ setup-history:
 	@test "$$(git rev-parse --is-shallow-repository)" = false || git fetch --unshallow
 
 # PyTorch is installed first, so that no other package pulls in a different build of it. torchvision's must match.
-$(RUNTIME): pyproject.toml constraints.txt
+$(RUNTIME): pyproject.toml constraints.txt .python-version
 	@test "$$(uname)" = Linux || { echo "make: p2pfl-node needs Linux; use a Linux virtual machine or container" >&2; exit 1; }
 	@$(or $(PYTHON),false) -c '$(IS_SUPPORTED)' 2>/dev/null \
 		|| { echo "make: Python 3.11 to 3.14 is needed; name it with PYTHON=/path/to/python" >&2; exit 1; }
@@ -204,11 +200,17 @@ test-release:
 # flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
 setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready
 
-$(PYTHONS)/flower-%/.ready: Makefile | $(READY)
+# The protobuf that this release requires does not load on Python 3.14.
+$(PYTHONS)/flower-oldest/.ready: Makefile | $(READY)
+	python3.11 -m venv --clear --without-pip $(@D)
+	$(BIN)/python -m pip --python $(@D)/bin/python install --quiet --prefer-binary flwr==$(FLOWER_OLDEST)
+	@touch $@
+
+# This environment also finds the PyTorch, Opacus and scikit-learn of .venv, after its own packages.
+$(PYTHONS)/flower-newest/.ready: Makefile | $(READY)
 	$(BIN)/python -m venv --clear $(@D)
-	$(@D)/bin/python -m pip install --quiet --prefer-binary flwr==$(if $(filter oldest,$*),$(FLOWER_OLDEST),$(FLOWER_NEWEST))
-	@# The newest also finds the PyTorch, Opacus and scikit-learn of .venv, after its own packages.
-	@test $* = oldest || echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	$(@D)/bin/python -m pip install --quiet --prefer-binary flwr==$(FLOWER_NEWEST)
+	@echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
 	@touch $@
 
 $(FLOWER_APPS): $(PYTHONS)/flower-newest/.ready
@@ -239,7 +241,7 @@ $(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
 	$(call environment,3.11,--lowest)
 
 $(PYTHONS)/newest/.ready: pyproject.toml .ci/requirements.py
-	$(call environment,3.14)
+	$(call environment,$(DEFAULT_VERSION))
 
 # These environments find everything else in .venv, after their own packages.
 $(PYTHONS)/trainers-%/.ready: pyproject.toml .ci/requirements.py | $(READY)
@@ -297,16 +299,16 @@ setup-system: $(READY)
 	@$(BIN)/python -m tests.end_to_end.system --setup-only
 
 # Writes the installed versions to constraints.txt, then the lock files of the RPMs, and checks that they have wheels.
+# Needs python3.11, for the lock files.
 lock: $(FUZZER) $(BIN)/mkdocs $(BIN)/uv
-	@{ sed -n '/^#/p' constraints.txt; $(BIN)/pip freeze --all --exclude-editable --exclude setuptools --exclude wheel | sed 's/+cpu$$//'; } > constraints.new
-	@mv constraints.new constraints.txt
+	$(BIN)/python .ci/constraints.py
 	$(BIN)/python packaging/rpm/lock.py
 	$(BIN)/python packaging/rpm/lock.py --python 3.12
 	$(MAKE) check-wheels
 
 # The bundled wheels are downloaded once, and verified against the lock file's checksums on every build.
 rpm:
-	PYTHON="$(PYTHON)" packaging/rpm/build-rpm --wheels dist/wheels --out dist
+	packaging/rpm/build-rpm --wheels dist/wheels --out dist
 	@rpmlint --version 2>/dev/null | grep -q '^2' || { echo "make: there is no rpmlint 2, so the packages were not checked by it" >&2; exit 0; }; \
 		rpmlint --config packaging/rpm/rpmlint.toml dist/p2pfl-*-"$$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)"-*.rpm
 

@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # Tests create namespaces and loop devices. The init process reaps the orphans of killed nodes.
       options: --privileged --init --volume /dev:/dev
     strategy:

@@ -1,6 +1,7 @@
 """Writes core-3.11.lock and trainer-3.11.lock, which pin the packages that the RPMs bundle by version and SHA-256.
 
-Versions come from constraints.txt. build-3.11.lock pins the tools that build the packages without wheels.
+Versions come from constraints.txt, except PyTorch's. build-3.11.lock pins the tools that build the packages without
+wheels.
 
 Usage: python packaging/rpm/lock.py [--python 3.12]   (``make lock`` calls it)
 """
@@ -8,6 +9,7 @@ Usage: python packaging/rpm/lock.py [--python 3.12]   (``make lock`` calls it)
 import argparse
 import json
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,6 +31,10 @@ RAFTOS = "raftos==0.2.6"
 """The optional consensus engine. It pins obsolete dependencies that the node does not use, so they are left out."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 """PyTorch's own index. PyPI has only the CUDA build, which pulls in 3 GB of other packages."""
+PYTORCH = ("torch==2.13.0", "torchvision==0.28.0")
+"""The releases that the RPMs bundle. Changing them needs access to ``CPU_INDEX``, for the checksums."""
+OLDEST_PYTHON = "python3.11"
+"""pip chooses the releases for this interpreter, so that the RPMs for each Python bundle the same ones."""
 
 
 def main() -> None:
@@ -61,9 +67,14 @@ def _write(part: str, python: str, lines: set[str]) -> None:
 
 def _lock_lines(python: str, requirements: Iterable[str]) -> set[str]:
     """Return the lock file lines for these requirements and their transitive dependencies."""
-    needed = _resolve("--constraint", ROOT / "constraints.txt", *requirements)
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    constraints = [line for line in lines if not line.startswith(("torch==", "torchvision=="))]
+    with tempfile.NamedTemporaryFile("w") as file:
+        print(*constraints, *PYTORCH, sep="\n", file=file, flush=True)
+        needed = _resolve("--constraint", file.name, *requirements)
+
     pins = [f"{item['name']}=={item['version']}" for item in needed]
-    pytorch = [pin for pin in pins if pin.startswith(("torch==", "torchvision=="))]
+    pytorch = [pin for pin in pins if pin in PYTORCH]
     # Resolve PyTorch separately: its index also hosts other packages, which must come from PyPI.
     others = _resolve_wheels(python, [pin for pin in pins if pin not in pytorch])
     return {_lock_line(item) for item in others} | {_pytorch_lock_line(python, pin) for pin in pytorch}
@@ -97,7 +108,8 @@ def _lock_line(item: dict[str, str]) -> str:
 
 def _resolve(*arguments: str | Path) -> list[dict[str, str]]:
     """Return the name, version and SHA-256 of each package that pip would install, using the CPU build of PyTorch."""
-    command = [sys.executable, "-m", "pip", "install", "--quiet", "--dry-run", "--ignore-installed", "--report", "-"]
+    pip = [sys.executable, "-m", "pip", "--python", shutil.which(OLDEST_PYTHON) or OLDEST_PYTHON]
+    command = [*pip, "install", "--quiet", "--dry-run", "--ignore-installed", "--report", "-"]
     if any(re.match(r"torch\b|torchvision==.*\+cpu", str(each)) for each in arguments):
         # With the default five retries, an unreachable index would cost several seconds per package.
         command += ["--extra-index-url", CPU_INDEX, "--retries", "1"]

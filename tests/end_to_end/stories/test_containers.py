@@ -29,7 +29,8 @@ MISSING = [tool for tool in TOOLS if shutil.which(tool) is None]
 PREPARE = """
 {python} -m pip install --quiet --target {folder}/compose podman-compose==1.6.0
 for part in build core trainer; do
-    {python} -m pip download --quiet --no-deps --require-hashes --dest {folder}/wheels -r packaging/rpm/$part-3.11.lock
+    {python} -m pip download --quiet --no-deps --require-hashes --python-version 3.11 --dest {folder}/wheels \\
+        -r packaging/rpm/$part-3.11.lock
 done
 mirror=$(apt-get indextargets --format '$(REPO_URI)' | head -n 1)
 mmdebstrap --mode=root --variant=essential --include=python3.11-venv,libstdc++6 bookworm {folder}/base.tar \\
@@ -142,7 +143,6 @@ pytestmark = [
     pytest.mark.alone,
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
     pytest.mark.skipif(bool(MISSING), reason=f"{', '.join(MISSING)} missing"),
-    pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="it fetches wheels for the images' Python 3.11"),
 ]
 
 

@@ -128,7 +128,7 @@ def _build_guests() -> None:
 def _missing_prerequisite() -> str:
     if os.geteuid() != 0:
         return "guests with systemd need root; run it as root"
-    if missing := [tool for tool in TOOLS if shutil.which(tool) is None]:
+    if missing := [tool for tool in (*TOOLS, repository.PYTHON) if shutil.which(tool) is None]:
         packages = " ".join(PACKAGES.read_text().split())
         return f"{', '.join(missing)} missing; on Debian 12: apt-get install {packages}"
     if not CGROUPS.is_dir():

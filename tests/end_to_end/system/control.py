@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.end_to_end.system.guests import CACHE, Guest, sh
-from tests.end_to_end.system.repository import URL, VERSIONS
+from tests.end_to_end.system.repository import PYTHON, URL, VERSIONS
 
 PLAYBOOKS = Path(__file__).parents[3] / "ansible"
 TOOLS = CACHE / "ansible"
@@ -46,7 +46,7 @@ def build() -> None:
     if marker.exists() and marker.read_text() == requirements:
         return
     sh("rm", "-rf", TOOLS)
-    sh(sys.executable, "-m", "venv", TOOLS)
+    sh(PYTHON, "-m", "venv", TOOLS)
     pip = (TOOLS / "bin/pip", "install", "--quiet", "--no-compile")
     sh(*pip, VALIDATOR, "--requirement", PLAYBOOKS / "requirements-lint.txt")
     marker.write_text(requirements)

@@ -4,7 +4,6 @@ import contextlib
 import functools
 import http.server
 import shutil
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -14,6 +13,8 @@ from tests.end_to_end.system.guests import CONTROL, sh
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = ("0.1.0", "0.1.1")
+PYTHON = "python3.11"
+"""The host's interpreter for whatever can't use that of the tests: the packages, a guest's libraries, and Ansible."""
 URL = f"http://{CONTROL}:8080"
 STUB = """\
 Name: el8-provides
@@ -60,7 +61,7 @@ def build(cache: Path, versions: Sequence[str] = VERSIONS) -> Path:
     """Build these versions from this checkout, and return the folder of the signed repository."""
     rpms = cache / "rpms"
     shutil.rmtree(rpms, ignore_errors=True)
-    build_rpm = ("env", f"PYTHON={sys.executable}", ROOT / "packaging/rpm/build-rpm", "--quick")
+    build_rpm = ("env", f"PYTHON={PYTHON}", ROOT / "packaging/rpm/build-rpm", "--quick")
     with ThreadPoolExecutor() as pool:
         builds = [
             pool.submit(sh, *build_rpm, "--version", version, "--out", rpms, "--wheels", cache / "wheels")
@@ -118,7 +119,7 @@ def build_own_python(cache: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     target = folder / "lib/python3.11/site-packages"
     constraints = ("--constraint", ROOT / "constraints.txt")
-    sh(sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", target, *constraints, *OWN_PYTHON)
+    sh(PYTHON, "-m", "pip", "install", "--quiet", "--no-compile", "--target", target, *constraints, *OWN_PYTHON)
     (folder / "bin").mkdir(exist_ok=True)
     (folder / "bin/python").symlink_to("/usr/bin/python3.11")
     (folder / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
