@@ -44,7 +44,7 @@ class SecureRandom:
             bounded_gaps = np.minimum(gaps, num_samples).astype(np.int64)
             chunk = last_index + np.cumsum(1 + bounded_gaps)
             chunks.append(chunk)
-            last_index = chunk[-1]
+            last_index = int(chunk[-1])
 
         indices: NDArray[np.int64] = np.concatenate(chunks)
         return indices[indices < num_samples]

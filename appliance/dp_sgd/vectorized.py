@@ -79,7 +79,8 @@ def find_signature(value: Any) -> Hashable | None:
     parts = tuple((key, find_signature(item)) for key, item in items)
     if any(part is None for _, part in parts):
         return None
-    return value_type, parts
+    signature: tuple[object, ...] = (value_type, parts)
+    return signature
 
 
 class _LossModule(nn.Module):

@@ -95,7 +95,7 @@ def dtype_name(value: Any) -> str:
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor):
         return str(value.dtype).removeprefix("torch.")
-    return np.asarray(value).dtype.name
+    return str(np.asarray(value).dtype.name)
 
 
 def from_float32(tensor: Any, dtype: str) -> Any:

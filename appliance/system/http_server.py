@@ -24,7 +24,7 @@ _BACKLOG = 64
 
 def _is_not_shutdown_race(record: logging.LogRecord) -> bool:
     """Filter out the InvalidStateError that aiohttp logs if a handler finishes just as ``shutdown_timeout`` expires."""
-    if record.exc_info is None:
+    if not record.exc_info:
         return True
 
     error_type = record.exc_info[0]

@@ -129,7 +129,7 @@ def _footer_below(total: int, is_data: Mask) -> list[int]:
     """Return the data rows below the row ``total`` if they are few enough to be a footer; otherwise no rows."""
     start = total + 1
     below = start + np.flatnonzero(is_data[start:])
-    num_above = is_data[:total].sum()
+    num_above = int(is_data[:total].sum())
     if len(below) <= min(_MAX_FOOTER_ROWS, num_above):
         return [int(row) for row in below]
     return []

@@ -180,7 +180,7 @@ def _find_conflict(family: Sequence[RowSet], gram: Integers, is_counted: NDArray
     candidates = np.flatnonzero(is_counted & is_summed)
     candidate_gram = gram[np.ix_(candidates, candidates)]
     combination = find_short_combination(candidate_gram)
-    return [family[candidates[index]] for index in combination]
+    return [family[int(candidates[index])] for index in combination]
 
 
 def _overlaps(bits: NDArray[np.uint8]) -> Integers:

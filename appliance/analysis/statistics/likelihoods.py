@@ -237,14 +237,16 @@ class _Stratum:
             cumulative = _scaled_cumsum(self._sum_by_time(increments), -scales)
             tie_corrections = self._sum_by_time(increments * self._efron_fractions)
             row_corrections = is_event[:, None] * tie_corrections[self._time_of_row]
-            return risks * (cumulative[self._time_of_row] - row_corrections)
+            exposures: Floats = risks * (cumulative[self._time_of_row] - row_corrections)
+            return exposures
 
         def weighted_information(factors: Floats) -> Floats:
             """Return the sum over the events of a factor times the covariance of the terms in the event's risk set."""
             factors = factors[:, None]
             second_moments = (design * exposure(factors)).T @ design
             products_of_means = (means * self._mean_weights * factors).T @ means
-            return second_moments - products_of_means
+            information: Floats = second_moments - products_of_means
+            return information
 
         def schoenfeld() -> tuple[Floats, Floats]:
             return self._times[is_event], design[is_event] - self._tied_mean(means)
@@ -310,5 +312,5 @@ def _scaled_cumsum(values: NDArray[np.number], scales: Floats) -> Floats:
         if start > 0:
             unit_ratio = math.exp(scales[start - 1] - scales[start])
             carried = result[start - 1] * unit_ratio
-        result[start:end] = values[start:end].cumsum(axis=0) + carried
+        result[start:end] = np.cumsum(values[start:end], axis=0) + carried
     return result

@@ -92,7 +92,8 @@ class _RoundLoader:
         if self.stream is not None:
             return iter(self.stream.next_batch, self)  # the callback ends the epoch
         set_epoch(self.loader, self.part.start)
-        return iter(self.loader)
+        batches: Iterator[Any] = iter(self.loader)
+        return batches
 
 
 def _require_logits(trainer: Any) -> None:

@@ -1,7 +1,7 @@
 """The processes of one site under ``torch.distributed``. Without a process group, there is only rank 0."""
 
 from datetime import timedelta
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import torch
@@ -20,7 +20,7 @@ class Ranks:
     def __init__(self) -> None:
         self.rank = 0
         self.size = 1
-        self._group = None
+        self._group: Any = None
         if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
             self.rank = dist.get_rank()
             self.size = dist.get_world_size()

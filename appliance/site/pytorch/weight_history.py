@@ -71,7 +71,7 @@ class WeightHistory:
         """
         models = [each for each in (self._built, *self._kept.values()) if each is not None and len(each) == self._size]
         earlier = [each[positions] for each in models]
-        if len(values) < min(_MIN_VALUES, self._size) or not np.isfinite([values, current, *earlier]).all():
+        if len(values) < min(_MIN_VALUES, self._size) or not np.isfinite(np.stack([values, current, *earlier])).all():
             return False
         if any(match_rounded(values, each).all() for each in earlier):
             return True

@@ -59,9 +59,8 @@ def _find_inherited() -> list[int]:
 def _wait(unit: socket.socket, launcher: socket.socket) -> int:
     """Return the process's exit status, which is negative for a signal."""
     with contextlib.suppress(OSError):
-        status: int
         status, _ = unit_messages.receive(unit)
-        return status
+        return int(status)
 
     is_ended_by_launcher, _, _ = select.select([launcher], [], [], 0)
     if not is_ended_by_launcher:

@@ -11,11 +11,11 @@ from safetensors import SafetensorError
 Indices = NDArray[np.int64]
 
 
-def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed: int) -> list[Indices]:
+def partition(labels: NDArray[np.integer], shards: int, alpha: float | None, seed: int) -> list[Indices]:
     """Partition samples into disjoint, non-empty shards that cover the dataset.
 
     Args:
-        labels: uint8 [samples].
+        labels: integers [samples].
         shards: the number of shards, at most the number of samples.
         alpha: the concentration of the Dirichlet distribution; None for IID.
         seed: the same seed gives the same partition.
@@ -42,7 +42,7 @@ def _iid(samples: int, shards: int, rng: np.random.Generator) -> list[Indices]:
     return np.array_split(rng.permutation(samples), shards)
 
 
-def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, rng: np.random.Generator) -> list[Indices]:
+def _dirichlet(labels: NDArray[np.integer], shards: int, alpha: float, rng: np.random.Generator) -> list[Indices]:
     """Split each class by proportions drawn from a symmetric Dirichlet distribution.
 
     Source: Yurochkin et al. 2019, "Bayesian Nonparametric Federated Learning of Neural Networks", section 4. For the

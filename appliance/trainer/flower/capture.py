@@ -145,7 +145,7 @@ def _scaled_steps(
     """
     precision = np.array(epsilon)
     truncation_error = np.where(precision == 0, 1.0, 0.0)  # integers may be truncated
-    previous_step = np.zeros(())
+    previous_step: NDArray[np.float64] = np.zeros(())
     for round_ in _rounds_with_results(run):
         base = np.array(round_["base"])
         results = np.array(round_["results"])

@@ -252,7 +252,7 @@ def survey_images(paths: Sequence[Path], bit_depth: BitDepth, clock: Clock = sys
     survey = Survey()
     deadline = clock() + SURVEY_TIMEOUT_S
     order = np.random.default_rng(seed=0).permutation(len(paths))
-    for index in order:
+    for index in order.tolist():
         if clock() > deadline:
             break
         survey.read(paths[index], size=16, bit_depth=bit_depth)

@@ -59,7 +59,7 @@ def group_mask(names: Sequence[str], groups: NDArray[np.int64], fraction: float,
 
 def first_times(times: NDArray[np.float64], groups: NDArray[np.int64]) -> NDArray[np.float64]:
     """Return, for each row, the earliest time of its group."""
-    earliest = np.full(groups.max() + 1, np.inf)
+    earliest: NDArray[np.float64] = np.full(groups.max() + 1, np.inf)
     np.minimum.at(earliest, groups, times)
     return earliest[groups]
 

@@ -104,7 +104,7 @@ def predict(
         suffixes = ["predicted", *settings.classes]
         columns = [predicted_names, *probabilities.T]
         counts = np.bincount(predicted, minlength=len(settings.classes)).tolist()
-        summary = dict(zip(settings.classes, counts, strict=True))
+        summary: dict[str, float] = dict(zip(settings.classes, counts, strict=True))
         cutoff = 0.5 if threshold is None else threshold
         lines += _binary_results(table, settings, rows, predicted, threshold=cutoff, find_trained=find_trained)
     else:

@@ -43,7 +43,8 @@ def find_leaves(forest: Forest, tree: int, bins: Bins) -> Integers:
 
 def look_up(table: NDArray[_Scalar], indices: NDArray[np.integer]) -> NDArray[_Scalar]:
     """Return ``table.flat[indices]`` for valid indices, twice as fast as with a check of their range."""
-    return table.take(indices, mode="clip")
+    values: NDArray[_Scalar] = table.take(indices, mode="clip")
+    return values
 
 
 def sum_leaf_values(forest: Forest, trees: range, bins: Bins) -> Floats:
