@@ -59,13 +59,17 @@ def load_sheet(path: Path, wanted: str) -> Sheet:
     except ImportError:
         raise OperatorError(f"{path} is a workbook", remedy="install python-calamine, or save it as CSV") from None
 
+    options = {}
+    if hasattr(calamine, "MergedCellsNotLoaded"):  # before 0.12, it has no such option and always loads them
+        options["load_merged_cells"] = True
+
     try:
         with zipfile.ZipFile(path) as archive:
             name, member, warnings = _choose_sheet(path, archive, wanted)
             compacted, rows, columns = _compact(path, archive, member, warnings)
         source = compacted or path.open("rb")
         with source as file, calamine.CalamineWorkbook.from_filelike(file) as book:
-            sheet = book.get_sheet_by_name(name)
+            sheet = book.get_sheet_by_name(name, **options)
     except (calamine.CalamineError, ET.ParseError, KeyError) as error:
         reason = escape_unprintable(str(error))
         raise OperatorError(f"{path} is a damaged workbook ({reason})") from None

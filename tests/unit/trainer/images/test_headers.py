@@ -1,5 +1,6 @@
 """An image in any encoding is decoded correctly, or refused."""
 
+import io
 import itertools
 import struct
 import zlib
@@ -77,11 +78,13 @@ def test_tiff_ramp_is_read_as_a_ramp_or_refused(tmp_path, dtype):
 
 @pytest.mark.parametrize("colours", [("red", "blue"), ("blue", "red")])
 def test_tiff_thumbnail_is_ignored(tmp_path, colours):
-    with TiffImagePlugin.AppendingTiffWriter(tmp_path / "a.tif", new=True) as file:
+    content = io.BytesIO()  # the writer's finalizer would fail on a closed file
+    with TiffImagePlugin.AppendingTiffWriter(content, new=True) as file:
         for colour in colours:
             size = 4 if colour == "blue" else 32
             Image.new("RGB", (size, size), colour).save(file, "TIFF", tiffinfo={254: int(colour == "blue")})
             file.newFrame()
+    (tmp_path / "a.tif").write_bytes(content.getvalue())
 
     assert read_image(tmp_path / "a.tif", 16, 16)[0].mean((1, 2)).tolist() == [1, 0, 0]
 

@@ -31,6 +31,11 @@ REGRESSION = {"label": "y", "numbers": ["x"], "hidden": []}
 ADDED = ["y_predicted", "y_no", "y_yes"]
 
 
+def _read_workbook(path):
+    sheet = CalamineWorkbook.from_path(path).get_sheet_by_index(0, load_merged_cells=False)
+    return sheet.to_python()
+
+
 def run(source, target, options=OPTIONS, **more):
     """Predict with a model whose probability of the last class is sigmoid(x). Return the reported lines."""
     state = {name: torch.zeros_like(each) for name, each in build_network(parse_options(options)).state_dict().items()}
@@ -120,7 +125,7 @@ def test_workbook_has_typed_cells_and_no_formulas(tmp_path):
     run(tmp_path / "out.xlsx", tmp_path / "again.xlsx")
     own = [True, "[1, 2]", '{"a": "b"}', 1.5, "12345678901234567", datetime.date(2024, 3, 5), "=1+1", "PT3600S"]
     for name, times in (("out.xlsx", 1), ("again.xlsx", 2)):
-        row = CalamineWorkbook.from_path(tmp_path / name).get_sheet_by_index(0).to_python()[1]
+        row = _read_workbook(tmp_path / name)[1]
         assert row == own + ["yes", 0.268941, 0.731059] * times
 
 
@@ -134,7 +139,7 @@ def test_name_of_the_output_gives_its_format(tmp_path):
     assert (tmp_path / "out.csv.new").read_text().startswith('"id","x",')
     assert (tmp_path / "out.tsv").read_text().startswith('"id"\t"x"\t')
     assert pyarrow.parquet.read_table(tmp_path / "out.parquet")["id"].to_pylist() == ["007"]
-    row = CalamineWorkbook.from_path(tmp_path / "out.xlsx").get_sheet_by_index(0).to_python()[1]
+    row = _read_workbook(tmp_path / "out.xlsx")[1]
     assert row[:3] == ["007", 0, "12345678901234567"]
 
 
@@ -211,7 +216,7 @@ def test_batches_shrink_as_the_encoded_rows_widen(tmp_path):
 def test_csv_column_becomes_numbers_in_a_workbook_only_without_loss(tmp_path, separator, settings, cells, expected):
     (tmp_path / "in.csv").write_text(f"a{separator}x\n" + "".join(f"{cell}{separator}0\n" for cell in cells))
     run(tmp_path / "in.csv", tmp_path / "out.xlsx", data=Data("table", **settings))
-    rows = CalamineWorkbook.from_path(tmp_path / "out.xlsx").get_sheet_by_index(0).to_python()
+    rows = _read_workbook(tmp_path / "out.xlsx")
     assert [row[0] for row in rows[1:]] == (expected or cells)
     with zipfile.ZipFile(tmp_path / "out.xlsx") as book:
         assert (b'<c r="A2" s=' in book.read("xl/worksheets/sheet1.xml")) == (cells[0] == "100.50")
