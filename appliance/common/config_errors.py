@@ -64,6 +64,9 @@ def _rewrite(message: str, content: Mapping[str, object], root: type, hook: Deco
         key_path = ".".join([*parts, missing[1]])
         return f"{key_path}: is missing"
 
+    if not parts:  # an error of the root's __post_init__, which names the key itself
+        return escape_unprintable(problem)
+
     if problem.startswith("Invalid enum value"):
         choices = _choices(_type_at(parts, root))
         options = ", ".join(msgspec.json.encode(choice).decode() for choice in choices)

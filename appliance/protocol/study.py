@@ -18,6 +18,8 @@ STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
 T = TypeVar("T")
 
+_MAX_DECODED_DEPTH = 100
+"""Deeper ``task.options`` fail to decode on every member. The decoder's own limit depends on the version of Python."""
 TRIAL_GRACE_S = 5.0
 """The ``rounds.grace_s`` that a new cluster's trial study is written with, so that it soon recovers from a crash."""
 
@@ -41,6 +43,10 @@ class Study(Section, frozen=True, dict=True):
     delivery: Delivery = Delivery()
     privacy: Privacy = Privacy()
     trial: bool | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        if _is_nested_deeper(self.task.options, _MAX_DECODED_DEPTH):
+            raise ValueError("task.options: must hold arrays and tables that are nested less deeply")
 
     @functools.cached_property
     def digest(self) -> Digest:
@@ -230,3 +236,11 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def is_multi_label(self) -> bool:
         return self.multi_label is True
+
+
+def _is_nested_deeper(value: object, depth: int) -> bool:
+    if isinstance(value, dict):
+        value = [*value.keys(), *value.values()]
+    if not isinstance(value, list | tuple):
+        return False
+    return depth == 0 or any(_is_nested_deeper(item, depth - 1) for item in value)

@@ -43,9 +43,6 @@ from appliance.system.socket_auth import peer_user
 MAX_DOCUMENT_BYTES = 128 * 1024
 """Maximum body size in bytes for a study or a request. Other bodies, except models and CRLs, are small."""
 _MAX_LOGGED_NAME_LENGTH = 100
-_MAX_NESTING = 100
-"""From Python 3.14, the decoder nests until the C stack is full, far deeper than Python code can follow."""
-_TOO_DEEP = "arrays or objects are nested too deeply"
 _DISCONNECT_POLL_S = 1.0
 
 log = logging.getLogger(__name__)
@@ -134,9 +131,6 @@ async def _parse_study(request: web.Request) -> tuple[Study, Digest | None, Dige
     """Return a new study, and the digests of its uploaded initial model and code."""
     content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
     study: Study = _parse_body(content, Study, "a study")
-    if _is_nested_deeper(study.task.options, _MAX_NESTING):
-        raise _bad_request(f"not a study: {_TOO_DEEP}")
-
     initial: Digest | None = _parse_query_value(request.query.get("initial"), Digest | None)
     bundle: Digest | None = _parse_query_value(request.query.get("bundle"), Digest | None)
     return with_default_options(study), initial, bundle
@@ -343,15 +337,7 @@ def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise _bad_request(f"not {expected}: {error}") from None
     except RecursionError:
-        raise _bad_request(f"not {expected}: {_TOO_DEEP}") from None
-
-
-def _is_nested_deeper(value: object, depth: int) -> bool:
-    if isinstance(value, dict):
-        value = list(value.values())
-    if not isinstance(value, list):
-        return False
-    return depth == 0 or any(_is_nested_deeper(item, depth - 1) for item in value)
+        raise _bad_request(f"not {expected}: arrays or objects are nested too deeply") from None
 
 
 def _bad_request(cause: str) -> web.HTTPBadRequest:
