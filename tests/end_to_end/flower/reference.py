@@ -13,6 +13,7 @@ import sys
 import threading
 import tomllib
 import types
+import uuid
 from pathlib import Path
 
 import numpy as np
@@ -32,6 +33,7 @@ class Grid:
 
     def __init__(self, client, run_config, sites=SITES):
         self.client, self.model, self.lock = client, {}, threading.Lock()
+        self.replies = {}
         configs = ({"partition-id": site, "num-partitions": sites} for site in range(sites))
         self.contexts = {
             node: Context(1, node, each, RecordDict(), run_config) for node, each in enumerate(configs, 10)
@@ -50,6 +52,19 @@ class Grid:
                     self.model = {name: array.numpy() for name, array in record.items()}
                 replies.append(self.reply(message))
         return replies
+
+    def push_messages(self, messages):
+        messages = list(messages)
+        for message in messages:
+            message.metadata.__dict__["_message_id"] = uuid.uuid4().hex
+        for reply in self.send_and_receive(messages):
+            self.replies[reply.metadata.reply_to_message_id] = reply
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, message_ids):
+        """Return the replies in the order of the nodes, as ``send_and_receive`` does."""
+        replies = [self.replies.pop(message_id) for message_id in message_ids]
+        return sorted(replies, key=lambda each: each.metadata.src_node_id)
 
     def reply(self, message):
         try:
