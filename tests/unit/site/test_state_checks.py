@@ -18,6 +18,7 @@ from appliance.site.pytorch.script_module import LAZY_LAYER, UNSHARED_STATE
 from appliance.site.pytorch.state_checks import CHANGED_TENSORS
 from appliance.study_setup.exported_model import to_initial_model
 from p2pfl_node import federate
+from tests import torchscript
 from tests.unit.site.two_site_study import TwoSiteStudy
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
@@ -158,7 +159,7 @@ HONEST = {
     "packed integers": lambda: Layer(torch.tensor([2**31 - 7], dtype=torch.int32)),
     "counter in the extra state": lambda: WithExtraState("steps"),
     "spectral norm": lambda: parametrizations.spectral_norm(nn.Linear(4, 4)),
-    "TorchScript": lambda: torch.jit.script(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))),
+    "TorchScript": lambda: torchscript.script(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))),
     "histogram observer": lambda: nn.Sequential(nn.Linear(4, 4), torch.ao.quantization.HistogramObserver(bins=8)),
     "batch norm": lambda: nn.BatchNorm1d(4),
 }

@@ -71,7 +71,7 @@ for call in (lambda: torchvision.ops.nms(boxes, torch.ones(1), 0.5), png):
         call()
     except RuntimeError as error:
         assert not torchvision.extension._has_ops() and "docs/tutorials/installation.md" in str(error), error
-torch.jit.script(torchvision.ops.nms)
+torch.jit._script.script(torchvision.ops.nms)
 """
 
 

@@ -18,6 +18,7 @@ from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples
 from appliance.trainer.training.sample_isolation import is_builtin_mlp
 from appliance.trainer.training.shared_tensors import Network
+from tests import torchscript
 from tests.unit.dp_sgd.crafted import coupled_random, craft_weights, distance
 from tests.unit.trainer.privacy.points import Points
 
@@ -118,7 +119,7 @@ ALL_LAYERS = [
     lambda: Call(linear(), lambda _, rows: rows),
     lambda: Call(linear(), lambda layer, rows: checkpoint(layer, rows, use_reentrant=False)),
     lambda: nn.utils.parametrizations.spectral_norm(linear()),
-    lambda: torch.jit.script(linear()),
+    lambda: torchscript.script(linear()),
     *(lambda way=way: Remembering(way) for way in Remembering.WAYS),
 ]
 
