@@ -433,7 +433,7 @@ def make(data, options, cache):
 @pytest.mark.parametrize(
     ("module", "raises", "sentence"),
     [
-        ("wrong0", "", "fails with this site's data: RuntimeError: mat1 and mat2 shapes cannot be multiplied"),
+        ("wrong0", "", "fails with this site's data: RuntimeError: addmm: mat1 and mat2 shapes cannot be multiplied"),
         ("wrong1", "raise KeyError('age')", "fails with this site's data: KeyError: 'age' (wrong1.py, line 12)"),
         ("wrong2", "raise SystemExit(2)", "fails with this site's data: SystemExit: 2 (wrong2.py, line 12)"),
     ],
