@@ -13,7 +13,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.private_process import UPGRADE_STEP, is_private_process
 from appliance.dp_sgd.epoch import EpochOutcome, EpochPlan, MakeSamples, UnitReader, train_epoch
 from appliance.dp_sgd.noise_alone import NoiseAloneError
-from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.site import units
 from appliance.site.pytorch import private_rules
 from appliance.site.pytorch.notices import Notices, is_simulated, print_line
@@ -23,7 +22,6 @@ from appliance.site.pytorch.script_module import unwrap
 from appliance.site.records import Records
 
 LossFunction = Callable[[Any, Any], Tensor]
-_Draw = Callable[[], Iterable[Any]]
 
 _OMISSIONS = "train_private omits samples that can't be made, or have no finite gradient"
 _NO_SAMPLES = "make_samples has yielded no sample for any unit of this epoch"
@@ -87,12 +85,11 @@ def train_private(
     attempt = PrivateRound.current
     if attempt is not None:
         with attempt.call():
-            network = _check_arguments(model, optimizer, loss_fn, batch_size)
-            _require_function(make_samples)
+            network = _check_arguments(model, optimizer, make_samples, loss_fn, batch_size)
             attempt.check_arguments(network, optimizer, scheduler, batch_size)
             attempt.named_modules = private_rules.find_modules(loss_fn) + private_rules.find_modules(make_samples)
-            draw: _Draw = functools.partial(units.draw_batch, batch_size)
-            outcome = _train(network, optimizer, draw, make_samples, loss_fn, plan=attempt.plan, scheduler=scheduler)
+            plan = attempt.plan
+            outcome = _train(network, optimizer, make_samples, loss_fn, batch_size, plan=plan, scheduler=scheduler)
             _judge_privately(outcome, attempt.notices)
         return
 
@@ -101,28 +98,29 @@ def train_private(
             "in a private study, train_private runs only in the loop of federate, which charges the site's ledger",
             remedy="remove the call before or after the loop",
         )
-    network = _check_arguments(model, optimizer, loss_fn, batch_size)
+    network = _check_arguments(model, optimizer, make_samples, loss_fn, batch_size)
     _announce("train_private clips the gradients, but adds no noise: this run is not in a study with privacy.epsilon.")
 
-    dataset: Any = make_samples
-    if _is_dataset(dataset):
-        plan = _plan_without_noise(len(dataset), batch_size)
-        draw, make_samples = _treat_as_units(dataset, plan.rate)
-    else:
-        _require_function(make_samples)
-        plan = _plan_without_noise(units.count_training_units(), batch_size)
-        draw = functools.partial(units.draw_batch, batch_size)
-
-    outcome = _train(network, optimizer, draw, make_samples, loss_fn, plan=plan, scheduler=scheduler)
+    plan = _plan_without_noise(batch_size)
+    outcome = _train(network, optimizer, make_samples, loss_fn, batch_size, plan=plan, scheduler=scheduler)
     _require_gradients(outcome)
     if outcome.omitted:
         log.warning("%s", _OMISSIONS, exc_info=outcome.first_error)
 
 
-def _check_arguments(model: nn.Module, optimizer: Optimizer, loss_fn: LossFunction, batch_size: int) -> nn.Module:
+def _check_arguments(
+    model: nn.Module,
+    optimizer: Optimizer,
+    make_samples: object,
+    loss_fn: LossFunction,
+    batch_size: int,
+) -> nn.Module:
     """Return the model without its wrappers. A run alone has the same rules, so that the author learns them early."""
     if not isinstance(model, nn.Module):
         raise OperatorError(f"train_private needs a torch.nn.Module, and got a {type(model).__name__}")
+    if not callable(make_samples):
+        what = f"a {type(make_samples).__name__} that the script has built"
+        raise private_rules.refuse(what, "one unit may have changed all of its samples", UPGRADE_STEP)
     units.require_batch_size(batch_size)
 
     network = unwrap(model)
@@ -135,24 +133,8 @@ def _check_arguments(model: nn.Module, optimizer: Optimizer, loss_fn: LossFuncti
     return network
 
 
-def _require_function(make_samples: object) -> None:
-    if not callable(make_samples):
-        what = f"a {type(make_samples).__name__} that the script has built"
-        raise private_rules.refuse(what, "one unit may have changed all of its samples", UPGRADE_STEP)
-
-
-def _is_dataset(value: object) -> bool:
-    return hasattr(value, "__getitem__") and hasattr(value, "__len__") and not callable(value)
-
-
-def _treat_as_units(dataset: Any, rate: float) -> tuple[_Draw, MakeSamples]:
-    """Return how to draw from a script's own dataset, and how to read it. Only a run without noise accepts one."""
-    _announce(f"A study with privacy.epsilon refuses the script's own dataset: {UPGRADE_STEP}.")
-    rng = SecureRandom()
-    return lambda: rng.poisson_sample(len(dataset), rate).tolist(), lambda index: [dataset[index]]
-
-
-def _plan_without_noise(count: int, batch_size: int) -> EpochPlan:
+def _plan_without_noise(batch_size: int) -> EpochPlan:
+    count = units.count_training_units()
     if not count:
         raise OperatorError("the training set has no units", remedy="check the dataset's path and its privacy unit")
     return EpochPlan(steps=units.count_steps(count, batch_size), rate=min(1.0, batch_size / count), rows=count, noise=0)
@@ -161,14 +143,15 @@ def _plan_without_noise(count: int, batch_size: int) -> EpochPlan:
 def _train(
     network: nn.Module,
     optimizer: Optimizer,
-    draw: _Draw,
     make_samples: MakeSamples,
     loss_fn: LossFunction,
+    batch_size: int,
     *,
     plan: EpochPlan,
     scheduler: LRScheduler | None,
 ) -> EpochOutcome:
     reader = UnitReader(make_samples, private_rules.find_modules(make_samples))
+    draw: Callable[[], Iterable[Any]] = functools.partial(units.draw_batch, batch_size)
     if is_simulated():  # on a node, a refusal would depend on the drawn units
         draw = drawing_with_probe(draw, reader)
     after_step = None if scheduler is None else scheduler.step

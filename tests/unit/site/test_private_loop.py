@@ -464,6 +464,7 @@ def test_class_weights_are_accepted_with_a_warning_if_they_cancel(capsys):
 
 
 CALLS = {
+    "TensorDataset.*upgrade": lambda s: s.train(make_samples=OWN_DATASET),
     "DataLoader": lambda s: s.train(make_samples=DataLoader(OWN_DATASET)),
     "in loss_fn that is outside": lambda s: s.train(loss_fn=nn.Bilinear(2, 1, 1)),
     "in the optimizer that is outside": lambda s: s.train(optimizer=torch.optim.SGD(nn.Linear(1, 1).parameters())),
@@ -504,10 +505,3 @@ def test_study_without_a_budget_weights_by_units_and_takes_scores_for_each_sampl
     study.node.wait_for_result = lambda assignment: results.append(wait(assignment)) or results[-1]
     Script().run(study, evaluate=evaluate)
     assert results[1].samples == ROWS
-
-
-def test_scripts_own_dataset_still_trains_without_noise():
-    script = Script()
-    for _ in script.loop(train_samples=ROWS):
-        script.train(make_samples=OWN_DATASET)
-    assert not script.model[2].weight.equal(Script().model[2].weight)
