@@ -24,6 +24,7 @@ from appliance.dp_sgd.clipping import MAX_GRAD_NORM
 from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.settings import Training
+from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.training.shared_tensors import Network
@@ -83,7 +84,8 @@ def prepare_task(images, labels, plan):
     samples = Samples(images, labels)
     task = CnnTask(samples, samples)
     settings = Training(epochs=1, batch_size=BATCH_SIZE, learning_rate=LEARNING_RATE)
-    account = SimpleNamespace(plan=plan, rng=SecureRandom())
+    task_plan = PrivacyPlan(delta=1e-5, whole=1.0, cases=1, rounds=1, **plan._asdict())
+    account = SimpleNamespace(plan=task_plan, rng=SecureRandom())
     loop = DpSgdLoop(task, Network(task, seed=0), settings, 1, account)
     return lambda: list(loop.run())
 
