@@ -147,9 +147,7 @@ def train_epoch(
 
 def _to_batch(sample: Any) -> Sample:
     if not isinstance(sample, tuple | list) or len(sample) != 2:  # a tensor with two rows would unpack too
-        raise TypeError(
-            f"a sample is a {type(sample).__name__}; yield (inputs, target), or return a list of pairs"
-        )
+        raise TypeError(f"a sample is a {type(sample).__name__}; yield (inputs, target), or return a list of pairs")
     inputs, target = sample
     if isinstance(inputs, Mapping):  # such as a tokenizer's result
         inputs = dict(inputs)
