@@ -190,14 +190,16 @@ for epoch in federate(
 PRIVATE_SCRIPT = """import torch
 from p2pfl_node import federate, train_private
 
+def make_samples(records):
+    for age, died in zip(records["age"], records.text("died")):
+        yield torch.tensor([age / 30 - 2], dtype=torch.float32), int(died == "yes")
+
 torch.manual_seed(0)
-inputs = torch.randn(200, 3)
-dataset = torch.utils.data.TensorDataset(inputs, (inputs.sum(1) > 0).long())
-model = torch.nn.Linear(3, 2)
+model = torch.nn.Linear(1, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
-for epoch in federate(model, train_samples=len(dataset), keep=[optimizer]):
-    train_private(model, optimizer, dataset, torch.nn.functional.cross_entropy, batch_size=50)
+for epoch in federate(model, keep=[optimizer]):
+    train_private(model, optimizer, make_samples, torch.nn.functional.cross_entropy, batch_size=50)
 """
 
 
