@@ -20,7 +20,7 @@ from appliance.common.wrapping import format_warning
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import draft_from_entry
 from appliance.drafting.outside_files import has_code_file
-from appliance.drafting.script_choices import choose_arguments, choose_privacy, choose_watch
+from appliance.drafting.script_choices import choose_arguments, choose_privacy, choose_watch, find_private_call
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_omitted
 from appliance.jobs.local_site import LocalSite
@@ -96,10 +96,7 @@ class ScriptOptions:
 
         if rounds is not None:
             words += ["--rounds", str(rounds)]
-        if self.epsilon is not None:
-            words += ["--epsilon", f"{self.epsilon:g}"]
-        if self.batch_size is not None:
-            words += ["--batch-size", str(self.batch_size)]
+        words += self._privacy_words(draft)
         if self.watch is not None:
             words += ["--watch", self.watch.name]
             if self.watch.name not in BUILTIN_METRICS:
@@ -109,6 +106,15 @@ class ScriptOptions:
         if self.arguments:
             words += ["--", *self.arguments]
         return f"{program_command()} study new {format_command(words)}"
+
+    def _privacy_words(self, draft: Draft) -> list[str]:
+        if self.epsilon is None:
+            return ["--no-noise"] if find_private_call(draft, self.study_file) else []
+
+        words = ["--epsilon", f"{self.epsilon:g}"]
+        if self.batch_size is not None:
+            words += ["--batch-size", str(self.batch_size)]
+        return words
 
 
 @contextlib.contextmanager

@@ -43,12 +43,15 @@ class EpochOutcome(NamedTuple):
 
     Attributes:
         drawn, used: how many units were drawn, and how many of those have given a gradient.
-        omitted: how many samples have failed.
+        samples, omitted: how many samples were attempted, and how many of those have failed.
+        has_gradient: whether any step's sum of gradients has differed from 0.
     """
 
     drawn: int
     used: int
+    samples: int
     omitted: int
+    has_gradient: bool
     first_error: Exception | None
     failed: FailedUnits
 
@@ -58,6 +61,7 @@ class UnitReader:
 
     Attributes:
         units, filled_units: how many units were read, and how many of those had a sample or an error.
+        samples: how many samples and errors they have given.
     """
 
     def __init__(self, make_samples: MakeSamples, modules: Sequence[nn.Module] = ()) -> None:
@@ -65,25 +69,27 @@ class UnitReader:
         self.snapshot = ModuleSnapshot(*modules)
         self.units = 0
         self.filled_units = 0
+        self.samples = 0
         self.first_error: Exception | None = None
 
     def read(self, records: Any) -> Iterator[Sample | None]:
         """Yield batches of one sample, and None after an error. In a batch, one sample could change the others."""
-        is_filled = False
+        samples_before = self.samples
         try:
             for sample in self._make_samples(records):
-                is_filled = True
-                yield _to_batch(sample)
+                batch = _to_batch(sample)
+                self.samples += 1
+                yield batch
         except OUT_OF_MEMORY:
             raise
         except Exception as error:  # a user's code may raise anything
             self.first_error = self.first_error or error
-            is_filled = True
+            self.samples += 1
             yield None
 
         self.snapshot.restore()
         self.units += 1
-        self.filled_units += is_filled
+        self.filled_units += self.samples > samples_before
 
 
 def train_epoch(
@@ -107,7 +113,7 @@ def train_epoch(
     """
 
     def sample_loss(inputs: Nested, target: Nested) -> Tensor:
-        return loss_fn(_run_model(model, inputs), target)
+        return loss_fn(run_model(model, inputs), target)
 
     loss_owner = getattr(loss_fn, "__self__", None)  # of a bound method
     snapshot = ModuleSnapshot(model, loss_fn, loss_owner)
@@ -117,6 +123,7 @@ def train_epoch(
     rng = SecureRandom()
     failed = FailedUnits(batch_size=batch_size, noise=plan.noise, rng=rng)
     used = 0
+    has_gradient = False
 
     for _ in range(plan.steps):
         require_frozen_batch_norm(model)
@@ -127,6 +134,7 @@ def train_epoch(
         snapshot.restore()  # a unit without samples may have written to the model
         failed.add_step(reader.filled_units - filled_before - len(losses))
         used += len(losses)
+        has_gradient = has_gradient or any(total.any() for total in totals)
 
         # Also for unused parameters: without a gradient, an optimizer skips momentum, which would reveal their use.
         means = noisy_means(totals, parameters, plan.noise, batch_size, rng)
@@ -141,8 +149,15 @@ def train_epoch(
         if after_step is not None:
             after_step()
 
-    first_error = reader.first_error or clipper.first_error
-    return EpochOutcome(drawn=reader.units, used=used, omitted=clipper.omitted, first_error=first_error, failed=failed)
+    return EpochOutcome(
+        drawn=reader.units,
+        used=used,
+        samples=reader.samples,
+        omitted=clipper.omitted,
+        has_gradient=has_gradient,
+        first_error=reader.first_error or clipper.first_error,
+        failed=failed,
+    )
 
 
 def _to_batch(sample: Any) -> Sample:
@@ -154,8 +169,8 @@ def _to_batch(sample: Any) -> Sample:
     return default_collate([inputs]), default_collate([target])
 
 
-def _run_model(model: nn.Module, inputs: Nested) -> Any:
-    """A dictionary becomes keyword arguments, if ``forward`` takes those."""
+def run_model(model: nn.Module, inputs: Nested) -> Any:
+    """Return the outputs. A dictionary becomes keyword arguments, if ``forward`` takes those."""
     if not isinstance(inputs, dict):
         return model(inputs)
     try:

@@ -1432,7 +1432,7 @@ class Audit:
             if state.get("lacks_validation"):
                 yield f"{site} reports too few validation rows for metrics"
             if unit := state.get("privacy_unit"):
-                yield f"{site} reports that its epsilon is for each {unit}, and not for each row"
+                yield f"{site} reports that its epsilon is for each {unit}"
             if state.get("uses_fallback"):
                 yield f"{site} reports that it used the split's fallback"
             if state.get("rows") == "split":
@@ -1644,6 +1644,8 @@ class Audit:
             yield "privacy: this study does not use differential privacy, so an epsilon of 0 is no guarantee"
         elif initial := self.study.get("initial"):
             yield f"privacy: the epsilon omits the initial model ({initial}), whose guarantee is unknown from this file"
+        if self.study.get("privacy", {}).get("epsilon") is not None:
+            yield "privacy: the epsilon is for each row, except at sites that report another unit"
         if last.get("is_unaccounted"):
             yield "privacy: the guarantee is unknown: a site's epsilon was missing, too high, or may have fallen"
 

@@ -90,7 +90,7 @@ class Records:
             raise self._missing(name, "numbers", encoded.numbers)
         if key in encoded.invalid:
             raise OperatorError(
-                f"the column {name} has a value that is not a number",
+                f"the column {name} has a value that is not a number, or is ambiguous like 1,174",
                 remedy="read it with records.text, or set values, decimal or date_format for the dataset in node.toml",
             )
 

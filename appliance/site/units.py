@@ -1,5 +1,6 @@
 """What a script may ask about its site's privacy units."""
 
+import os
 from collections.abc import Iterator
 from numbers import Integral
 from typing import ClassVar
@@ -82,6 +83,11 @@ class ValidationUnits:
 
     def __init__(self) -> None:
         self._is_open = True
+        self._pid = os.getpid()
+
+    def __len__(self) -> int:
+        self._require_open()
+        return summarize().validation_units
 
     def __iter__(self) -> Iterator[Records]:
         start = 0
@@ -101,3 +107,8 @@ class ValidationUnits:
     def _require_open(self) -> None:
         if not self._is_open:
             raise OperatorError("the validation units can be read only while evaluate runs")
+        if os.getpid() != self._pid:  # processes would take each other's replies from the socket
+            raise OperatorError(
+                "the validation units can't be read in another process",
+                remedy="set num_workers=0, or make a list of the samples first",
+            )

@@ -11,7 +11,13 @@ def name_unit(details: StudyDetails, site: NodeName) -> str:
 
 def describe_reach(details: StudyDetails, site: NodeName) -> str:
     """Return how well a site's privacy unit protects a person."""
-    match name_unit(details, site):
+    unit = name_unit(details, site)
+    guarantee = details.view.guarantee
+    known = () if guarantee is None else (guarantee.units or {}).get(site, ())
+    if other := [each for each in known if each != unit]:
+        return f"This study protects each {unit} at this site, but earlier ones protected each {other[0]} instead."
+
+    match unit:
         case "person":
             return "That covers all records of one id at this site."
         case "unit":

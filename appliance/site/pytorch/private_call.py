@@ -3,7 +3,7 @@
 import functools
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -25,11 +25,18 @@ LossFunction = Callable[[Any, Any], Tensor]
 
 _OMISSIONS = "train_private omits samples that can't be made, or have no finite gradient"
 _NO_SAMPLES = "make_samples has yielded no sample for any unit of this epoch"
+_NO_GRADIENT = "the gradient of every sample in this epoch is 0"
 _CANCELLING_WEIGHTS = (
     'The class weights of loss_fn have no effect on a batch of one sample with reduction="mean"; use reduction="sum".'
 )
 
 log = logging.getLogger(__name__)
+
+
+class _Learning:
+    """``has_begun`` says whether any epoch of this process has had a gradient."""
+
+    has_begun: ClassVar[bool] = False
 
 
 class _Loss(nn.Module):
@@ -105,7 +112,7 @@ def train_private(
     outcome = _train(network, optimizer, make_samples, loss_fn, batch_size, plan=plan, scheduler=scheduler)
     _require_gradients(outcome)
     if outcome.omitted:
-        log.warning("%s", _OMISSIONS, exc_info=outcome.first_error)
+        _log_omissions(outcome, with_numbers=True)
 
 
 def _check_arguments(
@@ -152,10 +159,11 @@ def _train(
 ) -> EpochOutcome:
     reader = UnitReader(make_samples, private_rules.find_modules(make_samples))
     draw: Callable[[], Iterable[Any]] = functools.partial(units.draw_batch, batch_size)
+    loss = _Loss(loss_fn)
     if is_simulated():  # on a node, a refusal would depend on the drawn units
-        draw = drawing_with_probe(draw, reader)
+        draw = drawing_with_probe(draw, reader, network, loss)
     after_step = None if scheduler is None else scheduler.step
-    return train_epoch(network, optimizer, draw, reader, _Loss(loss_fn), plan=plan, after_step=after_step)
+    return train_epoch(network, optimizer, draw, reader, loss, plan=plan, after_step=after_step)
 
 
 def _judge_privately(outcome: EpochOutcome, notices: Notices) -> None:
@@ -164,17 +172,32 @@ def _judge_privately(outcome: EpochOutcome, notices: Notices) -> None:
         _require_gradients(outcome)
 
     if outcome.omitted:
-        log.warning("%s", _OMISSIONS, exc_info=outcome.first_error)
+        _log_omissions(outcome, with_numbers=is_simulated())
         notices.add("omitted-samples", f"{_OMISSIONS}. The script's log has the first error")
     elif outcome.drawn and not outcome.used:
         notices.add("no-samples", f"{_NO_SAMPLES}, so this site adds only noise. Run p2pfl-node check")
+    elif outcome.used and not outcome.has_gradient:
+        notices.add("no-gradient", f"{_NO_GRADIENT}, so this site adds only noise. Run p2pfl-node check")
     outcome.failed.check()
+
+
+def _log_omissions(outcome: EpochOutcome, *, with_numbers: bool) -> None:
+    """On a node, the script's log must not show how many samples were drawn."""
+    text = _OMISSIONS
+    if with_numbers:
+        text += f": {outcome.omitted} of {outcome.samples} in this epoch"
+    if outcome.first_error is None:
+        text += ". A table's missing number is NaN; replace it in make_samples"
+    log.warning("%s", text, exc_info=outcome.first_error)
 
 
 def _require_gradients(outcome: EpochOutcome) -> None:
     """Raise OperatorError with the cause unless most units have given a gradient, or are without samples."""
     if outcome.drawn and not outcome.used and not outcome.omitted:
         raise OperatorError(_NO_SAMPLES, remedy="check its conditions against the records")
+    _Learning.has_begun |= outcome.has_gradient  # later, a hinge loss may well be 0 everywhere
+    if outcome.used and not _Learning.has_begun:
+        raise OperatorError(_NO_GRADIENT, remedy="check that the loss depends on the outputs, and fits their shape")
     if not outcome.omitted:
         return
 

@@ -98,7 +98,9 @@ class PrivateLoop(FederatedLoop):
             self._evaluate_locally(work, title)
 
     def _train_privately(self, store: KeptStateStore, round_: Round, work: Work) -> Iterator[int]:
-        self._evaluate_locally(work, f"the global model before round {round_.number}")
+        is_before_probe = is_simulated() and round_.number == 1  # evaluate would fill the state that is searched for
+        if not is_before_probe:
+            self._evaluate_locally(work, f"the global model before round {round_.number}")
         if self._must_end(0.0):
             return
         if self._begin(work, is_inquiry=True) is None:

@@ -1,9 +1,10 @@
-"""Finds a sample function that carries state from one unit to the next, in ``check`` and ``simulate``.
+"""Finds code that carries state from one unit to the next, in ``check`` and ``simulate``.
 
-Forked children make the samples of the same units in several orders, with the same seed for each unit. A cache changes
-no sample. Whatever differs between two runs in one order, fails or takes too long decides nothing.
+Forked children compute the samples and losses of the same units in several orders, with the same seed for each unit.
+A cache changes no sample. Whatever differs between two runs in one order, fails or takes too long decides nothing.
 """
 
+import functools
 import hashlib
 import itertools
 import os
@@ -18,9 +19,12 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import torch
+from torch import Tensor, nn
 
-from appliance.dp_sgd.epoch import UnitReader
+from appliance.dp_sgd.epoch import UnitReader, run_model
+from appliance.dp_sgd.vectorized import Sample
 from appliance.site.pytorch.private_rules import refuse
+from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import tensors_in
 from appliance.tensors.seeding import seed_all
 
@@ -32,7 +36,7 @@ _is_probed = False
 
 
 class _Result(NamedTuple):
-    """The hash of one unit's samples, and the global generators' next numbers. Filling a cache may draw some."""
+    """The hash of a unit's samples or losses, and the global generators' next numbers. A cache may draw some."""
 
     samples: bytes
     draws: tuple[float, ...]
@@ -41,8 +45,22 @@ class _Result(NamedTuple):
 _Results = dict[int, _Result]
 
 
-def drawing_with_probe(draw: Callable[[], Iterable[Any]], reader: UnitReader) -> Callable[[], Iterator[Any]]:
+_SampleLoss = Callable[[Sample], Tensor]
+
+
+def drawing_with_probe(
+    draw: Callable[[], Iterable[Any]], reader: UnitReader, model: nn.Module, loss: nn.Module
+) -> Callable[[], Iterator[Any]]:
     """Return ``draw``, which now probes the first batch of this process that has several units."""
+
+    def compute_loss(sample: Sample) -> Tensor:
+        snapshot = ModuleSnapshot(model, loss)  # training undoes these writes too
+        try:
+            inputs, target = sample
+            value: Tensor = loss(run_model(model, inputs), target)
+            return value
+        finally:
+            snapshot.restore()
 
     def draw_and_probe() -> Iterator[Any]:
         global _is_probed  # noqa: PLW0603 - a later probe would find the state already filled
@@ -50,35 +68,38 @@ def drawing_with_probe(draw: Callable[[], Iterable[Any]], reader: UnitReader) ->
         first = [] if _is_probed else list(itertools.islice(batch, _UNITS))
         if len(first) > 1:
             _is_probed = True
-            require_stateless(reader, first)
+            require_stateless(reader, first)  # first without the model, which may be too slow or on a GPU
+            require_stateless(reader, first, compute_loss)
         return itertools.chain(first, batch)
 
     return draw_and_probe
 
 
-def require_stateless(reader: UnitReader, units: Sequence[Any]) -> None:
-    """Raise OperatorError if a unit's samples depend on the units before it. The script's own state stays as it is."""
+def require_stateless(reader: UnitReader, units: Sequence[Any], sample_loss: _SampleLoss | None = None) -> None:
+    """Raise OperatorError if a unit's results depend on the units before it. The script's own state stays as it is."""
     deadline = time.monotonic() + _TIMEOUT_S
     order = list(range(len(units)))
-    expected = _run_in_child(reader, units, order, deadline)
-    if not expected or expected != _run_in_child(reader, units, order, deadline):
+    compute = functools.partial(_compute_results, reader, units, sample_loss)
+    expected = _run_in_child(compute, order, deadline)
+    if not expected or expected != _run_in_child(compute, order, deadline):
         return
 
     rotations = [order[start:] + order[:start] for start in order[1:_ROTATIONS]]
     for other_order in [order[::-1], *rotations]:
-        results = _run_in_child(reader, units, other_order, deadline)
+        results = _run_in_child(compute, other_order, deadline)
         for index in results.keys() & expected.keys():
             is_comparable = results[index].draws == expected[index].draws
             if is_comparable and results[index].samples != expected[index].samples:
+                what = "make_samples" if sample_loss is None else "forward or loss"
                 raise refuse(
-                    "a make_samples whose result depends on earlier units",
-                    "one unit would then change the samples of others",
+                    f"a {what} whose result depends on earlier units",
+                    "one unit would then change the gradients of others",
                     "remove its growing vocabulary, running statistics, previous sample or own random generator. Use "
                     "constants, and the global generators of torch, numpy.random or random",
                 )
 
 
-def _run_in_child(reader: UnitReader, units: Sequence[Any], order: list[int], deadline: float) -> _Results:
+def _run_in_child(compute: Callable[[list[int]], _Results], order: list[int], deadline: float) -> _Results:
     """Return the results by index; empty if the child has failed."""
     if time.monotonic() > deadline:
         return {}
@@ -93,7 +114,7 @@ def _run_in_child(reader: UnitReader, units: Sequence[Any], order: list[int], de
         if not pid:
             try:
                 torch.set_num_threads(1)  # the parent's pool does not exist here
-                output.write(msgspec.msgpack.encode(_make_samples(reader, units, order)))
+                output.write(msgspec.msgpack.encode(compute(order)))
                 output.flush()
             finally:
                 os._exit(0)
@@ -106,7 +127,9 @@ def _run_in_child(reader: UnitReader, units: Sequence[Any], order: list[int], de
     return msgspec.msgpack.decode(content, type=_Results) if content else {}
 
 
-def _make_samples(reader: UnitReader, units: Sequence[Any], order: list[int]) -> _Results:
+def _compute_results(
+    reader: UnitReader, units: Sequence[Any], sample_loss: _SampleLoss | None, order: list[int]
+) -> _Results:
     results = {}
     for index in order:
         seed_all(index)
@@ -114,7 +137,8 @@ def _make_samples(reader: UnitReader, units: Sequence[Any], order: list[int]) ->
         has_failed = False
         for sample in reader.read(units[index]):
             has_failed |= sample is None
-            for tensor in tensors_in(sample):
+            result = sample if sample is None or sample_loss is None else sample_loss(sample)
+            for tensor in tensors_in(result):
                 elements = tensor.detach().contiguous().reshape(-1)
                 hasher.update(repr((tensor.shape, tensor.dtype)).encode())
                 hasher.update(elements.view(torch.uint8).numpy().data)

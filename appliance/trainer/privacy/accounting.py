@@ -47,6 +47,7 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
         rate: the Poisson sampling rate.
         noise: the noise multiplier of DP-SGD.
         unit: what the guarantee protects. Releases before 0.9 stored none.
+        id_column: the declared ``id`` if the unit is the person; otherwise empty.
         max_rows: for a task by person, the most rows that count for one person; otherwise 0. ``rows`` then counts these
             rows, and ``cases`` counts them in units of ``max_rows``.
         has_single_events: for a task by person, whether one of two classes seldom occurs twice in a person.
@@ -61,6 +62,7 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
     rate: float
     noise: float
     unit: PrivacyUnit = "row"
+    id_column: str = ""
     max_rows: int = 0
     has_single_events: bool = False
 

@@ -101,6 +101,12 @@ class Ledger:
     def budget(self) -> Budget | None:
         return self._budget
 
+    @property
+    def id_column(self) -> str:
+        """The dataset's declared ``id``; empty if it has none."""
+        column = self._datasets.get(self._data, Data()).id
+        return column if isinstance(column, str) else ""
+
     def get(self, study: Digest) -> LedgerEntry | None:
         """Return a study's entry, or None if the study has no account in this ledger."""
         return self._entries.get(study)
@@ -302,14 +308,19 @@ def _is_nonzero(spent: PrivacySpent) -> bool:
     return spent.rounds > 0 or spent.shares > _MIN_FRACTION
 
 
-def _require_unit(study: Study, recorded: PrivacyUnit, *, declared: PrivacyUnit) -> None:
+def _require_unit(study: Study, plan: PrivacyPlan, *, unit: PrivacyUnit, id_column: str) -> None:
     """Raise PrivacyError if the dataset no longer gives the units for which the study's budget is planned."""
-    has_rows = recorded == "row" and not study.is_private_script
-    if declared != recorded and not has_rows:
+    if plan.unit == "row" and not study.is_private_script:
+        return
+
+    remedy = f"restore id and privacy_unit under [data.{study.task.data}], or start another study"
+    if unit != plan.unit:
         raise PrivacyError(
-            f"the study {study.name} protects each {recorded} here, but node.toml now declares each {declared}",
-            remedy=f"restore id and privacy_unit under [data.{study.task.data}], or start another study",
+            f"the study {study.name} protects each {plan.unit} here, but node.toml now declares each {unit}",
+            remedy=remedy,
         )
+    if id_column != plan.id_column:
+        raise PrivacyError(f"the study {study.name} began with another id than node.toml now declares", remedy=remedy)
 
 
 class PrivacyAccount:
@@ -351,7 +362,7 @@ class PrivacyAccount:
                     raise PrivacyError(violation)
                 ledger.put(study.digest, entry)
 
-        _require_unit(study, entry.spent.plan.unit, declared=unit)
+        _require_unit(study, entry.spent.plan, unit=unit, id_column=ledger.id_column)
         self._entry = entry
         self.plan: PrivacyPlan = entry.spent.plan
 
@@ -374,7 +385,8 @@ class PrivacyAccount:
             sizes = release_person_sizes(persons, sigma, self.rng)
 
         plan = calibrate_plan(study, sigma, sizes.rows, sizes.cases, max_rows=sizes.max_rows)
-        plan = replace(plan, unit=unit, has_single_events=sizes.has_single_events)
+        id_column = self._ledger.id_column if unit == "person" else ""
+        plan = replace(plan, unit=unit, id_column=id_column, has_single_events=sizes.has_single_events)
         return LedgerEntry.new(study.name, plan).with_last_round(NO_ROUND)
 
     def _release_sizes(self, train_size: int, validation_size: int, sigma: float) -> NoisySizes:

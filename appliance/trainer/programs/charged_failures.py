@@ -15,7 +15,14 @@ class ChargedFailures:
 
     def __init__(self) -> None:
         self._failures: dict[Digest, list[str]] = {}
+        self._revisions: dict[Digest, int] = {}
         self._charged_study: Digest | None = None
+
+    def on_data(self, study: Digest, revision: int) -> None:
+        """Forget the failures on another revision of the data, which may have been corrected."""
+        if self._revisions.get(study) != revision:
+            self._failures.pop(study, None)
+        self._revisions[study] = revision
 
     def limit(self, study: Digest, begin: Begin) -> Begin:
         """Return the ledger for one start of a script. It refuses to train after ``MAX_FAILURES``."""
@@ -26,8 +33,8 @@ class ChargedFailures:
             if request.kind == TRAINING_ROUND and len(failures) >= MAX_FAILURES:
                 raise OperatorError(
                     f"the script has failed {len(failures)} times after its round was charged, so it is not tried "
-                    f"again, which would spend more budget. Stop the study, or restart the trainer. The last failure: "
-                    f"{failures[-1]}"
+                    f"again, which would spend more budget. Correct the data, restart the trainer, or stop the study. "
+                    f"The last failure: {failures[-1]}"
                 )
             grant = begin(request, units, unit)
             if grant.steps:

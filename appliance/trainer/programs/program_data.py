@@ -133,6 +133,11 @@ class ProgramData:
             self._files.is_starting = False
 
     @property
+    def revision(self) -> int:
+        """How often the data has changed, as of the last look."""
+        return self._files.revision
+
+    @property
     def is_stale(self) -> bool:
         """Whether the data has changed since the program's start, as of the last look."""
         return self._files.revision != self._record.revision or self._record.report.needs_restart

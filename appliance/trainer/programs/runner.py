@@ -134,6 +134,7 @@ class ProgramRunner:
         repeated = self._repeated_changes[study.digest]
         data = ProgramData(self.directory, order, watch, skipped=own_directories, repeated=repeated)
         self.approvals.admit_program_data(order, data.has_data_of)
+        self._charged_failures.on_data(study.digest, data.revision)
         data.report(site)
         return data
 

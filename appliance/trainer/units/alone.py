@@ -19,6 +19,8 @@ _KEYS = {
     "P2PFL_PRIVACY_UNIT": "privacy_unit",
     "P2PFL_ID": "id",
     "P2PFL_LABELS": "labels",
+    "P2PFL_DECIMAL": "decimal",
+    "P2PFL_DATE_FORMAT": "date_format",
 }
 _UNDECLARED = (
     "a script that runs alone gets its records from the dataset in P2PFL_DATA; set that, and either P2PFL_ID to the "

@@ -70,6 +70,18 @@ def list_units(data: Data, name: DataName) -> Units:
 
 
 def _list_path(path: Path, data: Data, unit: PrivacyUnit) -> UnitSet:
+    is_table = unit in ("person", "row") and data.privacy_unit != "index"
+    if path.is_file() and unit in ("file", "subdirectory"):
+        raise OperatorError(
+            f"{path} is one file, but the privacy unit {unit} needs a directory",
+            remedy='declare an id or the unit "row" for a table, and "index" for arrays',
+        )
+    if is_table and path.is_dir() and not any(path.rglob("*.parquet")):
+        raise OperatorError(
+            f"{path} is a directory, but the privacy unit {unit} needs a table",
+            remedy='declare the unit "file" or "subdirectory", or images with a table of labels',
+        )
+
     if data.privacy_unit == "index":
         return arrays.list_arrays(path, data)
     if unit in ("file", "subdirectory"):

@@ -73,10 +73,34 @@ words = {{}}
 def make_samples(records):
     yield torch.tensor(words.setdefault(records["x"].item(), len(words))), 0
 
-for _ in federate(model, keep=[optimizer], epochs=1):
+def evaluate(units):  # it would fill the vocabulary before the probe
+    words.update({{x: x for x in range(100)}})
+    return {{"loss": len(units)}}
+
+for _ in federate(model, evaluate, keep=[optimizer], epochs=1):
     train_private(model, optimizer, make_samples, torch.nn.functional.cross_entropy, batch_size=64)
 """
+LOSS_OF = """
+import torch
+from p2pfl_node import federate, train_private
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+highest = [1.0]
+
+def make_samples(records):
+    yield torch.ones(1), records["x"].astype("float32")
+
+def loss_fn(outputs, target):
+    LOSS
+
+for _ in federate(model, keep=[optimizer], epochs=1):
+    train_private(model, optimizer, make_samples, loss_fn, batch_size=64)
+"""
+RUNNING_MAXIMUM = "highest[0] = max(highest[0], target.item()); return outputs.sum() / highest[0]"
 REFUSED = {
+    "state in the loss": (LOSS_OF.replace("LOSS", RUNNING_MAXIMUM), "forward or loss"),
+    "no gradient": (LOSS_OF.replace("LOSS", "return torch.nn.functional.cross_entropy(outputs, target)"), "is 0"),
     "warm-up that leaves no gradient or state": (WARMED_UP, "trained before the loop"),
     "variable": ("import os\nos.environ['P2PFL_DATA']", "upgrade-a-script"),
     "absolute path": (BUFFER_OF_EXTREMES, "upgrade-a-script"),

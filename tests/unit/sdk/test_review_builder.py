@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.invisible_characters import is_visible
+from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.sdk.review.builder import build_review
 from appliance.sdk.views.studies import ExposureView, SiteView
@@ -145,3 +146,10 @@ def test_review_names_the_privacy_unit_of_each_site(unit):
     assert f"about one {unit}" in text_of(review, "shared")
     assert f"for each {unit}" in text_of(review, "sites")
     assert "for each file" in text_of(review, "sites")
+
+
+def test_review_does_not_show_earlier_spending_for_rows_as_for_persons():
+    study = replace(LOANS, initial="study:earlier", privacy=Privacy("sum", epsilon=3.0))
+    guarantee = Guarantee(kind="private", epsilon=3.0, delta=1e-5, units={"node0": ("row",)})
+    found = replace(with_view(study, guarantee=guarantee), privacy_units={"node0": "person"})
+    assert "each row" in text_of(build_review(found, [], "node0"), "shared")

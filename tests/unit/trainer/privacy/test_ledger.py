@@ -163,3 +163,13 @@ def test_account_keeps_the_unit_with_which_it_began(tmp_path: Path) -> None:
     assert reopen("persons", "person") == "person"
     with pytest.raises(PrivacyError, match="each person"):
         reopen("persons", "row")
+
+
+def test_account_refuses_another_id_than_it_began_with(tmp_path: Path) -> None:
+    def open_with(column: str) -> PrivacyAccount:
+        ledger = Ledger(tmp_path, "points", {"points": Data(source="table", id=column)})
+        return PrivacyAccount(ledger, study(), train_size=500, validation_size=100, unit="person")
+
+    assert open_with("admission").plan == open_with("admission").plan
+    with pytest.raises(PrivacyError, match="another id"):
+        open_with("patient")

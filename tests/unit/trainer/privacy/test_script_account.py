@@ -25,6 +25,7 @@ from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from appliance.trainer.privacy.ledger_entry import read_entries
 from appliance.trainer.privacy.script_account import ScriptAccount
+from appliance.trainer.programs.charged_failures import ChargedFailures
 from appliance.trainer.programs.script_channel import ScriptChannel
 from appliance.trainer.units.server import ScriptLedger, UnitServer
 
@@ -230,3 +231,20 @@ def test_child_with_another_file_under_the_descriptor_has_no_ledger(tmp_path, mo
         monkeypatch.setenv(CHANNEL_VARIABLE, f"{file.fileno()}:{os.fstat(file.fileno()).st_ino + 1}")
         with pytest.raises(OperatorError, match="launcher"):
             require_channel()
+
+
+def test_script_that_keeps_failing_is_charged_again_only_on_changed_data():
+    failures = ChargedFailures()
+    request = BeginRequest(kind="train", round=1, recorded_studies=())
+
+    def attempt(revision):
+        failures.on_data("study", revision)
+        begin = failures.limit("study", lambda *_: Grant(rows=9, steps=1, rate=1.0, noise=1.0, epsilon=1.0))
+        begin(request, 9, "row")
+        failures.add("study", "a column is missing")
+
+    attempt(0)
+    attempt(0)
+    with pytest.raises(OperatorError, match="not tried again"):
+        attempt(0)
+    attempt(1)
