@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from dp_accounting import NeighboringRelation
 
 ROW_COUNTS_FRACTION = 0.03
-"""The budget fraction for the histogram of each person's rows (``noisy_sizes``)."""
+"""The budget fraction for the histogram of each person's rows, or else for the training size (``noisy_sizes``)."""
 _PERSONS_FRACTION = ROW_COUNTS_FRACTION + SIZES_FRACTION
 """What a task by person pays in addition: for that histogram, and for persons who are in both sets."""
 

@@ -34,7 +34,7 @@ from appliance.trainer.privacy.accounting import (
 )
 from appliance.trainer.privacy.ledger_entry import NO_ROUND, LedgerEntry, encode_entries, read_entries
 from appliance.trainer.privacy.ledger_lock import lock_ledgers
-from appliance.trainer.privacy.noisy_sizes import NoisySizes, PersonCounts, release_person_sizes
+from appliance.trainer.privacy.noisy_sizes import NoisySizes, PersonCounts, find_declared_bounds, release_person_sizes
 from appliance.trainer.privacy.path_record import (
     PATHS_NAME,
     PathRecord,
@@ -382,7 +382,7 @@ class PrivacyAccount:
         if persons is None:
             sizes = self._release_sizes(train_size, validation_size, sigma)
         else:
-            sizes = release_person_sizes(persons, sigma, self.rng)
+            sizes = release_person_sizes(persons, sigma, self.rng, find_declared_bounds(study))
 
         plan = calibrate_plan(study, sigma, sizes.rows, sizes.cases, max_rows=sizes.max_rows)
         id_column = self._ledger.id_column if unit == "person" else ""

@@ -7,20 +7,33 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import SIZES_FRACTION
+from appliance.protocol.study import Study
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.privacy.accounting import ROW_COUNTS_FRACTION
 
 _Integers = NDArray[np.int64]
 
 _ROW_LIMITS = np.array([1, 2, 3, 5, 10, 20, 50, 100, 200, 500, 1000])
 """The upper ends of the histogram's bins. The last bin also has all larger numbers of rows."""
+_IS_USUAL = _ROW_LIMITS <= 20
 _CLEAR_Z = 4.0
-"""A count of this many standard deviations is not noise. One false bin would bury the site's data in noise."""
+"""A count of this many standard deviations is not noise."""
+_UNUSUAL_Z = 5.0
+"""The same for a bin beyond the usual ones. If it were false, it would bury the site's data in noise."""
 _MIN_BIN_SHARE = 0.02
 """A bin with fewer of the persons is not worth the noise that its bound would add."""
 _MAX_REPEATED_SHARE = 0.25
 """The persons with several rows of an event's class, relative to those with one."""
+
+
+class PersonBounds(NamedTuple):
+    """See ``PrivacyPlan``. They decide only the accuracy: the guarantee holds with any values."""
+
+    max_rows: int
+    has_single_events: bool
 
 
 class NoisySizes(NamedTuple):
@@ -68,37 +81,64 @@ class PersonCounts:
         return np.array(rows) / max_rows
 
 
-def release_person_sizes(counts: PersonCounts, whole: float, rng: SecureRandom) -> NoisySizes:
-    """Return the noisy bounds and sizes. Costs ``PrivacyPlan.opening_fraction``; ``whole`` is as in that class."""
-    histogram = counts.histogram()
-    sigma = 2 * whole / math.sqrt(ROW_COUNTS_FRACTION)
-    noisy = histogram + sigma * rng.normal(len(histogram))
-    by_rows, repeats = np.split(noisy, [len(_ROW_LIMITS)])
+def find_declared_bounds(study: Study) -> PersonBounds | None:
+    """Return the bounds that a study by person declares, or None. Raises OperatorError."""
+    if study.task.name != "tabular":
+        return None
+    options = parse_options(study.task.options)
+    if not options.rows_per_person:
+        return None
+    return PersonBounds(max_rows=options.rows_per_person, has_single_events=options.single_events is True)
 
-    max_rows = _choose_max_rows(by_rows, sigma)
 
-    # A person may be in both sets. Twice the fraction pays for that, so the noise is that of ``metric_noise``.
-    size_sigma = whole / math.sqrt(SIZES_FRACTION)
-    training, validation = counts.sizes(max_rows) + size_sigma * rng.normal(2)
+def derive_bounds(counts: PersonCounts) -> PersonBounds:
+    """Return the bounds that suit a table, for a draft to declare. This is not private."""
+    return _choose_bounds(counts.histogram(), sigma=0, min_count=MIN_VALUE_ROWS)
+
+
+def release_person_sizes(
+    counts: PersonCounts, whole: float, rng: SecureRandom, declared: PersonBounds | None = None
+) -> NoisySizes:
+    """Return the bounds and the noisy sizes. Costs ``PrivacyPlan.opening_fraction``; ``whole`` is as in that class."""
+    # A person may be in both sets, so each size pays for itself. The second has the noise of ``metric_noise``.
+    size_fractions = np.full(2, SIZES_FRACTION)
+    if declared is None:
+        histogram = counts.histogram()
+        sigma = 2 * whole / math.sqrt(ROW_COUNTS_FRACTION)
+        noisy = histogram + sigma * rng.normal(len(histogram))
+        bounds = _choose_bounds(noisy, sigma, min_count=_CLEAR_Z * sigma)
+    else:
+        bounds = declared
+        size_fractions[0] += ROW_COUNTS_FRACTION
+
+    size_sigmas = whole / np.sqrt(size_fractions)
+    training, validation = counts.sizes(bounds.max_rows) + size_sigmas * rng.normal(2)
     return NoisySizes(
-        rows=max(1, round(training * max_rows)),
+        rows=max(1, round(training * bounds.max_rows)),
         cases=max(1, round(validation)),
-        max_rows=max_rows,
-        has_single_events=counts.second_class is not None and _has_single_events(repeats, sigma),
+        max_rows=bounds.max_rows,
+        has_single_events=counts.second_class is not None and bounds.has_single_events,
     )
 
 
-def _choose_max_rows(by_rows: NDArray[np.float64], sigma: float) -> int:
-    """Return the end of the last bin that stands out from the noise; 1 if there is none."""
-    threshold = max(_CLEAR_Z * sigma, _MIN_BIN_SHARE * by_rows.sum())
-    return int(_ROW_LIMITS[by_rows > threshold].max(initial=1))
+def _choose_bounds(histogram: NDArray[np.float64], sigma: float, min_count: float) -> PersonBounds:
+    """Return the bounds for ``PersonCounts.histogram``, with noise of this sigma."""
+    by_rows, repeats = np.split(histogram, [len(_ROW_LIMITS)])
+    is_common = by_rows > max(min_count, _MIN_BIN_SHARE * by_rows.sum())
+    is_common &= _IS_USUAL | (by_rows > _UNUSUAL_Z * sigma)
+    if is_common.any():
+        max_rows = int(_ROW_LIMITS[is_common].max())
+    else:  # a guess; the limit 1 would be the mean over each person's rows, which is biased
+        max_rows = int(_ROW_LIMITS[by_rows[_IS_USUAL].argmax()])
+
+    # With up to two rows, the bound for events is no lower than that for rows.
+    has_single_events = max_rows > 2 and _has_single_events(repeats, min_count)
+    return PersonBounds(max_rows=max_rows, has_single_events=has_single_events)
 
 
-def _has_single_events(repeats: NDArray[np.float64], sigma: float) -> bool:
+def _has_single_events(repeats: NDArray[np.float64], min_count: float) -> bool:
     """Return whether one class is an event that seldom occurs twice in a person, as in a person-period table.
 
     A person's gradient then stays small however many rows it sums, so a bound of ``max_rows`` would only add noise.
     """
-    return any(
-        once > _CLEAR_Z * sigma and repeated < _MAX_REPEATED_SHARE * once for once, repeated in repeats.reshape(2, 2)
-    )
+    return any(once > min_count and repeated < _MAX_REPEATED_SHARE * once for once, repeated in repeats.reshape(2, 2))
