@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,7 @@ _CATEGORY_NAMES = ("subject", "client", "member", "account", "customer", "user")
 """With a few words as values, these may be a school subject, a browser or a tier."""
 _SERIAL_NUMBER = re.compile(r"(?P<prefix>[^\W\d_]+[-_/ ]?)(?P<digits>\d{3}[\d-]*)")
 _HASH = re.compile(r"(?=.*[a-f])[\da-f-]{16,}")
+_LEADING_ZEROS = re.compile(r"(?<![\d.])0+(?=\d)")
 _DIGIT = re.compile(r"\d")
 _NUMBER_OR_EMAIL = re.compile(r"\d{4}|@")
 
@@ -89,6 +90,19 @@ def describe_persons(table: Table, name: str) -> str:
     names, _ = table.identifier_column(name)
     persons = len(names) - names.count("")
     return escape_unprintable(f"{name}: {persons:,} persons in {table.num_rows:,} rows")
+
+
+def padding_warnings(column: str, values: Iterable[str]) -> list[str]:
+    """Return a warning if identifiers differ only in leading zeros. They stay apart, since they may be two persons."""
+    spellings = Counter(_LEADING_ZEROS.sub("", value) for value in set(values) if value)
+    affected = sum(count for count in spellings.values() if count > 1)
+    if not affected:
+        return []
+    text = (
+        f"{affected:,} values of {column} differ from another only in leading zeros, such as 007 and 7, and count as "
+        "different persons. If they are the same, write them alike: privacy.epsilon holds for each value alone"
+    )
+    return [escape_unprintable(text)]
 
 
 def count_values(values: list[str], indices: NDArray[np.int64]) -> Counter[str]:

@@ -123,6 +123,8 @@ TABULAR_CHANGES = [
     Change("task.options.hidden", [8]),
     Change("task.options.numeric_bins", 4),
     Change("task.options.initialization", "he"),
+    Change("task.options.rows_per_person", 5),
+    Change("task.options.single_events", value=True, given={"task.options.rows_per_person": 5}),
     Change("task.options.held_out", 0.4),
     Change("task.options.class_weights", [1, 5]),
     Change("task.options.range", [-1, 1]),

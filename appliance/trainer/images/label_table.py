@@ -12,6 +12,7 @@ from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text
 from appliance.tables.file_formats import open_table, read_errors
+from appliance.tables.identifiers import padding_warnings
 from appliance.tables.report_lines import warning_line
 from appliance.tables.value_matching import CodeList, canonical_spelling, is_missing, normalize_value
 from appliance.trainer.images.directory import canonical, class_indices, format_examples
@@ -93,6 +94,8 @@ class LabelTable:
         self.rows = [row for row in rows if row.file]
         self.errors = [f"{path}: line {lines[0]} {reason}" for reason, lines in file.invalid_lines.items()]
         self.notes = [format_examples([summary]), *map(warning_line, file.warnings)]
+        if query.by_person and person_column is not None:
+            self.notes += map(warning_line, padding_warnings(self._headers[person_column], filter(None, persons)))
 
     def _find(self, name: str) -> int | None:
         """Return a column's index; None if it is absent. Raises DataError if it is repeated, or mapped in vain."""

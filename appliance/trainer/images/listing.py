@@ -160,7 +160,7 @@ def _match_files(
         if not files:
             listing.missing.add(row.file)
         elif is_exact and not index.find_exact(row.file):
-            inexact.append(row.file)
+            inexact.append(f"write {files[0]} for {row.file}")
         elif len(files) == 1 or _are_copies(listing.root, files):
             rows_by_file[files[0]].append(row)
             listing.matched.add(row.file)
@@ -170,7 +170,8 @@ def _match_files(
     listing.reject(outside, "paths in the table of labels lead out of this directory; make them relative to it")
     listing.reject(ambiguous, "names in the table of labels fit different files; give their relative paths")
     listing.reject(
-        inexact, "names in the table of labels are not paths relative to this directory, which a private study needs"
+        inexact,
+        "names in the table of labels are not paths relative to this directory, which a private study needs with an id",
     )
     if len(index.assumed_roots) > 1:
         listing.reject(

@@ -1,6 +1,7 @@
 """The releases with which a study's account opens: the sizes of both sets, and the bounds for a person's rows."""
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.study import Study
 from appliance.task_types.tabular_options import parse_options
-from appliance.trainer.privacy.accounting import ROW_COUNTS_FRACTION
+from appliance.trainer.privacy.accounting import ROW_COUNTS_FRACTION, full_budget_sigma
 
 _Integers = NDArray[np.int64]
 
@@ -27,6 +28,8 @@ _MIN_BIN_SHARE = 0.02
 """A bin with fewer of the persons is not worth the noise that its bound would add."""
 _MAX_REPEATED_SHARE = 0.25
 """The persons with several rows of an event's class, relative to those with one."""
+_MIN_PERSONS_IN_SIGMAS = 100
+"""With fewer persons for each unit of ``PrivacyPlan.whole``, three sites learn little from a rare outcome."""
 
 
 class PersonBounds(NamedTuple):
@@ -91,9 +94,17 @@ def find_declared_bounds(study: Study) -> PersonBounds | None:
     return PersonBounds(max_rows=options.rows_per_person, has_single_events=options.single_events is True)
 
 
-def derive_bounds(counts: PersonCounts) -> PersonBounds:
-    """Return the bounds that suit a table, for a draft to declare. This is not private."""
-    return _choose_bounds(counts.histogram(), sigma=0, min_count=MIN_VALUE_ROWS)
+def derive_bounds(tables: Iterable[PersonCounts]) -> PersonBounds:
+    """Return the bounds that suit one table or more, for a draft to declare. This is not private."""
+    histogram = np.sum([counts.histogram() for counts in tables], axis=0)
+    return _choose_bounds(histogram, sigma=0, min_count=MIN_VALUE_ROWS)
+
+
+def min_training_persons(study: Study) -> int:
+    """Approximate the persons with several rows that a site needs to add more signal than noise; 0 without training."""
+    if study.is_evaluation_only:
+        return 0
+    return 10 * math.ceil(_MIN_PERSONS_IN_SIGMAS * full_budget_sigma(study) / 10)
 
 
 def release_person_sizes(

@@ -1,11 +1,15 @@
 """Keeps a study from selecting a few persons for a site's update, whichever of its keys does that."""
 
+import numpy as np
+
 from appliance.common.small_counts import MIN_ROWS
 from appliance.tables.errors import EmptySetError, SmallCohortError
 from appliance.trainer.datasets.plain_datasets import has_own_sample_format
 from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.evaluation.sample_identity import Selection
+from appliance.trainer.privacy.persons import number_persons
 from appliance.trainer.task import Task
+from appliance.trainer.units.listing import MIN_UNITS
 
 
 def check_training_minimum(task: Task, loaded_samples: int) -> str:
@@ -41,8 +45,14 @@ def check_training_minimum(task: Task, loaded_samples: int) -> str:
     )
 
 
-def require_both_sets(task: Task, *, trains: bool) -> None:
+def require_both_sets(task: Task, *, trains: bool, by_person: bool = False) -> None:
     """Raise EmptySetError if a site with a privacy budget would send only noise."""
+    if trains and by_person and len(np.unique(number_persons(task.training))) < MIN_UNITS:
+        raise EmptySetError(
+            f"fewer than {MIN_UNITS} persons train here, which is too few to learn from; check that the rows have a "
+            "value in the column of the dataset's id, and the study's label and split"
+        )
+
     advice = "so this site would send only noise for it; check the study's label and split"
     if trains and not len(task.training):
         raise EmptySetError(f"the training set is empty, {advice}")

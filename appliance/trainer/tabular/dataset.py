@@ -15,7 +15,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.errors import SmallCohortError
-from appliance.tables.identifiers import PersonKeys, count_persons, declared_id
+from appliance.tables.identifiers import PersonKeys, count_persons, declared_id, padding_warnings
 from appliance.tables.memory import release_unused_memory
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
@@ -162,7 +162,7 @@ def read_dataset(
 
     notes = format_report(table, options)
     notes += map(warning_line, [] if by_person else lacking_column_warnings(table, split))
-    notes += map(warning_line, copies)
+    notes += map(warning_line, [*copies, *_person_warnings(table, person_column)])
 
     keep, warnings = _select_splittable(table, keep, split_columns, needs_rows=needs_rows)
     notes += warnings
@@ -228,6 +228,13 @@ def _has_identifier(table: Table, column: str) -> NDArray[np.bool_]:
     names, indices = table.identifier_column(column)
     is_named = np.array([name != "" for name in names])
     return is_named[indices]
+
+
+def _person_warnings(table: Table, person_column: str) -> list[str]:
+    if not person_column:
+        return []
+    names, _ = table.identifier_column(person_column)
+    return padding_warnings(person_column, names)
 
 
 def _read_declared_persons(table: Table, is_kept: NDArray[np.bool_]) -> NDArray[np.int64] | None:

@@ -3,6 +3,7 @@
 import functools
 from threading import Event
 
+import joblib
 import numpy as np
 import pandas as pd
 import pytest
@@ -18,21 +19,28 @@ from appliance.common.errors import OperatorError, PrivacyError
 from appliance.common.ids import compute_digest, start_id
 from appliance.dp_sgd.noise_alone import NoiseAloneError
 from appliance.dp_sgd.secure_random import SecureRandom
+from appliance.drafting.from_table import draft_from_table
+from appliance.drafting.study_text import Target
+from appliance.drafting.tabular_plan import TableChoices
+from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.metric_noise import LOSS_BOUND
 from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
+from appliance.study_setup.study_file import parse_valid_study
+from appliance.task_types.tabular_options import parse_options
 from appliance.tensors.nested_tensors import CPU
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.privacy import dp_sgd, ledger, noisy_columns
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
-from appliance.trainer.privacy.noisy_sizes import PersonCounts, release_person_sizes
+from appliance.trainer.privacy.noisy_sizes import PersonBounds, PersonCounts, derive_bounds, release_person_sizes
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.privacy.persons import UnitRows, number_persons
 from appliance.trainer.privacy.study_setup import count_person_rows
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.loaded_data import LoadedData
 from appliance.trainer.process.study_session import Session, create_trainer, load_site_task
+from appliance.trainer.tabular.predict import predict
 from appliance.trainer.trees.model import load_model
 from appliance.trainer.trees.private_sums import PrivateSiteSums
 from tests.unit.trainer.privacy import points
@@ -325,6 +333,98 @@ def test_bounds_follow_the_shape_of_the_table(rows, events, expected):
     for seed in range(20):
         sizes = release_person_sizes(counts, whole=1.4, rng=seeded_rng(seed))
         assert (sizes.max_rows, sizes.has_single_events) == expected
+    assert derive_bounds([counts]) == expected
+
+
+def test_small_site_without_a_clear_bin_seldom_falls_back_to_one_row():
+    counts = PersonCounts(training=np.full(80, 12), validation=np.full(20, 12))
+    limits = [release_person_sizes(counts, whole=3.7, rng=seeded_rng(seed)).max_rows for seed in range(100)]
+    assert limits.count(20) > 80
+    assert max(limits) == 20
+
+
+def test_declared_bounds_give_their_budget_to_the_training_size():
+    counts = PersonCounts(training=np.full(1000, 3), validation=np.full(1000, 3))
+    declared = PersonBounds(max_rows=5, has_single_events=True)
+    draws = [release_person_sizes(counts, 1.0, seeded_rng(seed), declared) for seed in range(2000)]
+    assert {(each.max_rows, each.has_single_events) for each in draws} == {(5, False)}  # there are no two classes
+
+    sizes = np.array([(each.rows / 5, each.cases) for each in draws])
+    assert np.sum(1 / sizes.var(axis=0)) == pytest.approx(0.05, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {**CLASSES, "rows_per_person": 0},
+        {**CLASSES, "rows_per_person": 1001},
+        {**CLASSES, "single_events": True},
+        {**REGRESSION, "rows_per_person": 5, "single_events": True},
+    ],
+)
+def test_invalid_bounds_are_refused(options):
+    with pytest.raises(OperatorError):
+        parse_options(options)
+
+
+def test_declared_bounds_change_neither_the_model_version_nor_a_site_without_id(tmp_path):
+    declaring = make_study({**CLASSES, "rows_per_person": 20, "single_events": True})
+    trainer = trainer_of(tmp_path, declaring, make_table(), id=False)
+    assert (trainer.account.plan.max_rows, trainer.account.plan.has_single_events) == (0, False)
+    assert trainer.task.version == task_of(tmp_path, make_study(), make_table()).version
+
+
+def person_periods(persons, seed):
+    """Up to 15 years for each person, until an event with a risk of 3 % in each."""
+    rng = np.random.default_rng(seed)
+    event_years = rng.geometric(0.03, persons)
+    pid = np.repeat(np.arange(persons), event_years.clip(max=15))
+    table = pd.DataFrame({"pid": pid, "age": rng.integers(50, 90, persons)[pid]})
+    year = table.groupby("pid").cumcount() + 1
+    return table.assign(year=year, y=(year == event_years[pid]).astype(int))
+
+
+def draft_of(directory, table):
+    (data,) = datasets_of(directory, table).values()
+    choices = TableChoices(label="y", epsilon=3.0, has_trees=True)
+    return draft_from_table("s", data, choices, Target(data="rows"))
+
+
+def test_drafted_trees_predict_the_observed_events_at_small_sites(tmp_path):
+    tables = [person_periods(200, seed) for seed in range(3)]
+    study = parse_valid_study(draft_of(tmp_path, tables[0]).text, tmp_path / "s.toml")
+    sites = [Data("table", tmp_path / f"{index}.csv", id="pid") for index in range(3)]
+    for site, table in zip(sites, tables, strict=True):
+        table.to_csv(site.path, index=False)
+
+    with joblib.parallel_config(backend="sequential"):
+        simulation = Simulation(study, sites, tmp_path / "cache")
+        list(simulation.run(study.rounds.last, study.aggregation))
+    pd.concat(tables).to_csv(tmp_path / "all.csv", index=False)
+    predict(study.task.options, simulation.last_model, tmp_path / "all.csv", tmp_path / "out.csv")
+
+    expected = pd.read_csv(tmp_path / "out.csv").iloc[:, -1].sum()
+    assert pd.concat(tables).y.sum() / expected == pytest.approx(1, abs=0.2)
+
+
+def test_small_site_takes_the_bounds_of_the_draft(tmp_path):
+    table = person_periods(60, seed=0)
+    draft = draft_of(tmp_path, table)
+    plan = trainer_of(tmp_path, parse_valid_study(draft.text, tmp_path / "s.toml"), table).account.plan
+    assert (plan.max_rows, plan.has_single_events) == (20, True)
+    assert any("Add persons" in warning for warning in draft.warnings)
+
+
+@pytest.mark.parametrize("table", [make_table(persons=15, rows=50), make_table().assign(pid="")], ids=["few", "blank"])
+def test_check_fails_with_few_persons_and_names_the_id(tmp_path, table):
+    with pytest.raises(OperatorError, match=r"\bid\b"):
+        load_site_task(make_study(), datasets_of(tmp_path, table), tmp_path, None, node=None, strict=True, history=None)
+
+
+@pytest.mark.parametrize(("pid", "is_warned"), [("007", True), ("0700", False)])
+def test_ids_that_differ_only_in_leading_zeros_are_warned_of(tmp_path, pid, is_warned):
+    task = task_of(tmp_path, make_study(), with_person(make_table(), 3, pid=pid))
+    assert any("leading zeros" in note for note in task.notes) == is_warned
 
 
 def test_drawn_person_brings_all_rows():
