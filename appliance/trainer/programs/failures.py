@@ -123,7 +123,7 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
 
 def advise(error: BaseException) -> str:
     """Return the remedy for a failed download, missing data, a denied file, or a debugger, after "; "; otherwise ""."""
-    if type(error).__name__ == "BdbQuit" and not os.isatty(0):
+    if _is_debugger_quit(error) and not os.isatty(0):
         return f"; {_DEBUGGER_ADVICE}"
 
     if any(map(_is_download_error, causes(error))):
@@ -139,6 +139,13 @@ def advise(error: BaseException) -> str:
         if any(text in str(cause) for text in _DENIED_DATABASE_TEXTS):
             return f"; {_DATABASE_ADVICE}"
     return ""
+
+
+def _is_debugger_quit(error: BaseException) -> bool:
+    if isinstance(error, SystemExit):  # from Python 3.14, pdb calls sys.exit
+        modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
+        return modules[-1:] == ["pdb"]
+    return type(error).__name__ == "BdbQuit"
 
 
 def failure_kind(error: BaseException) -> str:
