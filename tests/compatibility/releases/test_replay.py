@@ -32,6 +32,11 @@ def test_upgrade_keeps_every_stored_study_and_its_warning(archive, tmp_path):
     before = contents(studies)
     biased = [each for each in studies.by_name.values() if each.limits_rows_per_person and each.lineage.tracker.best]
 
+    for name, state in studies.by_name.items():
+        if state.study.is_private_script:  # it ends, with all that it has
+            digest, _, *rest = before[name]
+            before[name] = (digest, "finished", *rest)
+
     studies.upgrade(UPGRADE)
 
     assert contents(studies) == before

@@ -22,6 +22,7 @@ from appliance.config.config import load
 from appliance.evidence import check
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.trainer.privacy.ledger import Ledger
+from appliance.trainer.privacy.ledger_entry import read_entries
 from tests.archives import DATA_FILTER
 from tests.compatibility.releases.replay import replay
 from tests.compatibility.releases.stored import (
@@ -165,6 +166,9 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
 
     with cluster.running(tmp_path / "log"):
         until(cluster.has_leader, "a leader", within_s=90)
+        if is_from_0_8_on:  # the upgrade ends the private script, so it waits for an operator
+            until(lambda: cluster.run("member", "finalize").returncode == 0, "the upgrade", within_s=120, every_s=1)
+            expected["private-script"]["state"] = "finished"
         train()
         if is_from_0_5_on:
             wait_until_new_rows_train(cluster, expected["running"])
@@ -192,7 +196,7 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(
             check_paused_network_finishes(cluster, expected["network"])
             check_script_continues_with_kept_state(cluster, expected["federated"])
         if is_from_0_8_on:
-            check_private_script_continues_within_its_budget(cluster, expected["private-script"])
+            check_private_script_keeps_its_model_and_spending(cluster, expected["private-script"])
             check_sweep_approves_a_variant(cluster)
 
     for name, study in expected.items():
@@ -350,13 +354,14 @@ def check_script_continues_with_kept_state(cluster: Consortium, stored: dict[str
     assert final["metrics"]["own"] == pytest.approx(uninterrupted, rel=1e-3)
 
 
-def check_private_script_continues_within_its_budget(cluster: Consortium, stored: dict[str, Any]) -> None:
-    cluster.call("study", "resume", "private-script")
-    wait_until_finished(cluster, "private-script")
-
+def check_private_script_keeps_its_model_and_spending(cluster: Consortium, stored: dict[str, Any]) -> None:
     final = cluster.lineage("private-script")[-1]
-    assert final["study_round"] > stored["lineage"][-1]["study_round"]
-    assert 0 < stored["lineage"][-1]["epsilon"] < final["epsilon"] <= 8
+    assert (final["digest"], final["epsilon"]) == (stored["lineage"][-1]["digest"], stored["lineage"][-1]["epsilon"])
+    assert final["guarantee"]["units"] == {node: ["row"] for node in NODES}  # although the sites declare an id
+
+    entries = read_entries(cluster.folder / "node0/state/trainer/privacy/visits.json")
+    spent = entries[stored["digest"]].spent
+    assert (spent.plan.unit, spent.rounds > 0) == ("row", True)
 
 
 def check_sweep_approves_a_variant(cluster: Consortium) -> None:
