@@ -23,6 +23,8 @@ INTENDED_CHANGES = (
     "answers / GET /v1/studies [] / view.repeats_model:",
     "answers / GET /v1/work / limits_rows_per_person:",
     "package / problems: model-repeated ",
+    "package / environment: P2PFL_LEDGER ",
+    "python / p2pfl_node.train_private:",
     "commands / p2pfl-node init / --accept: default changed",
     *(
         f"python / {module}.Task.{name}:"
