@@ -15,7 +15,7 @@ from appliance.study_setup.study_file import parse_valid_study
 from appliance.tables.identifiers import declared_id
 from appliance.tables.table import Table
 from appliance.task_types.tabular_options import parse_options
-from appliance.trainer.privacy.noisy_sizes import min_training_persons
+from appliance.trainer.privacy.noisy_sizes import PersonCounts, find_declared_bounds, min_training_persons
 from appliance.trainer.tabular.private_table import PrivateTable
 
 _MIN_TREES_PER_COLUMN = 3
@@ -67,17 +67,18 @@ class PrivateDraft:
         if self._study.has_private_trees:
             yield from self._tree_warnings()
 
-    def person_warnings(self, persons_by_site: Mapping[str, int]) -> Iterator[str]:
-        """Yield a warning if a site has too few persons for a study in which they have several rows."""
-        if (self._options.rows_per_person or 1) == 1:
+    def person_warnings(self, counts_by_file: Mapping[str, PersonCounts], shards: int) -> Iterator[str]:
+        """Yield a warning for each table whose sites have too few persons for the study's bounds."""
+        bounds = find_declared_bounds(self._study)
+        if bounds is None:
             return
-        needed = round(min_training_persons(self._study) / (1 - self._options.held_out))
-        too_small = [site for site, persons in persons_by_site.items() if persons < needed]
-        if too_small:
-            yield (
-                f"fewer than {needed} persons: {', '.join(too_small)}. With id, such a site adds much noise, so the "
-                "model may be poor and its risks too high. Add persons, or raise --epsilon."
-            )
+        for file, counts in counts_by_file.items():
+            needed = round(min_training_persons(self._study, counts, bounds) / (1 - self._options.held_out))
+            if len(counts.training) // shards < needed:
+                yield (
+                    f"with id, a site like {file} needs about {needed} persons. With fewer it adds much noise, so the "
+                    "model may be poor and its risks too high. Add persons, or raise --epsilon."
+                )
 
     def _column_warnings(self) -> Iterator[str]:
         if not self._rows:

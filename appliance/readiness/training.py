@@ -31,7 +31,7 @@ from appliance.trainer.loading import task_loader
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import PrivacyAccount, copy_ledgers
-from appliance.trainer.privacy.noisy_sizes import min_training_persons
+from appliance.trainer.privacy.noisy_sizes import PersonBounds, min_training_persons
 from appliance.trainer.privacy.study_setup import count_person_rows, open_account
 from appliance.trainer.process import study_session
 from appliance.trainer.process.study_session import load_site_task
@@ -164,11 +164,12 @@ def _describe_unit(study: Study, task: Task, plan: PrivacyPlan) -> list[str]:
         texts.append(f"persons above the row limit of {plan.max_rows}, who may get less weight: {beyond}")
     lines = report_rows("protects", texts)
 
-    needed = min_training_persons(study)
-    if plan.max_rows > 1 and 0 < len(counts.training) < needed:
+    bounds = PersonBounds(max_rows=plan.max_rows, has_single_events=plan.has_single_events)
+    needed = min_training_persons(study, counts, bounds)
+    if len(counts.training) < needed:
         warning = (
-            f"with fewer than {needed} training persons, this site adds much noise, so the model may be poor and its "
-            "risks too high. Add persons, or raise privacy.epsilon."
+            f"with fewer than about {needed} training persons, this site adds much noise, so the model may be poor and "
+            "its risks too high. Add persons, or raise privacy.epsilon."
         )
         lines.append(format_warning(warning))
 

@@ -29,7 +29,9 @@ _MIN_BIN_SHARE = 0.02
 _MAX_REPEATED_SHARE = 0.25
 """The persons with several rows of an event's class, relative to those with one."""
 _MIN_PERSONS_IN_SIGMAS = 100
-"""With fewer persons for each unit of ``PrivacyPlan.whole``, three sites learn little from a rare outcome."""
+"""The training persons that a site needs for each unit of ``PrivacyPlan.whole``; measured with three sites."""
+_MIN_EVENTS_IN_SIGMAS = 15
+"""The same for the rows of the rarer class, in units of the most that one person adds to them."""
 
 
 class PersonBounds(NamedTuple):
@@ -100,11 +102,22 @@ def derive_bounds(tables: Iterable[PersonCounts]) -> PersonBounds:
     return _choose_bounds(histogram, sigma=0, min_count=MIN_VALUE_ROWS)
 
 
-def min_training_persons(study: Study) -> int:
-    """Approximate the persons with several rows that a site needs to add more signal than noise; 0 without training."""
-    if study.is_evaluation_only:
+def min_training_persons(study: Study, counts: PersonCounts, bounds: PersonBounds) -> int:
+    """Approximate how many such persons a site needs to add more signal than noise. This is not private.
+
+    Return 0 if nothing trains, or if the noise is that of a study by row.
+    """
+    if study.is_evaluation_only or bounds.max_rows == 1 or not len(counts.training):
         return 0
-    return 10 * math.ceil(_MIN_PERSONS_IN_SIGMAS * full_budget_sigma(study) / 10)
+
+    in_sigmas: float = _MIN_PERSONS_IN_SIGMAS
+    if counts.second_class is not None:
+        second_rows = int(counts.second_class.sum())
+        first_rows = int(counts.training.sum()) - second_rows
+        rare_rows = max(1, min(first_rows, second_rows))
+        events = rare_rows if bounds.has_single_events else rare_rows / bounds.max_rows
+        in_sigmas = max(in_sigmas, _MIN_EVENTS_IN_SIGMAS * len(counts.training) / events)
+    return 10 * math.ceil(in_sigmas * full_budget_sigma(study) / 10)
 
 
 def release_person_sizes(

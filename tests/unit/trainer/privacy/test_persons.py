@@ -33,7 +33,13 @@ from appliance.tensors.nested_tensors import CPU
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.privacy import dp_sgd, ledger, noisy_columns
 from appliance.trainer.privacy.dp_sgd import DpSgdLoop
-from appliance.trainer.privacy.noisy_sizes import PersonBounds, PersonCounts, derive_bounds, release_person_sizes
+from appliance.trainer.privacy.noisy_sizes import (
+    PersonBounds,
+    PersonCounts,
+    derive_bounds,
+    min_training_persons,
+    release_person_sizes,
+)
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.privacy.persons import UnitRows, number_persons
 from appliance.trainer.privacy.study_setup import count_person_rows
@@ -372,6 +378,16 @@ def test_declared_bounds_change_neither_the_model_version_nor_a_site_without_id(
     trainer = trainer_of(tmp_path, declaring, make_table(), id=False)
     assert (trainer.account.plan.max_rows, trainer.account.plan.has_single_events) == (0, False)
     assert trainer.task.version == task_of(tmp_path, make_study(), make_table()).version
+
+
+@pytest.mark.parametrize(
+    ("events", "has_single_events", "is_enough"), [(1, True, True), (1, False, False), (5, False, True)]
+)
+def test_rare_class_that_may_repeat_needs_more_persons(events, has_single_events, is_enough):
+    second_class = np.array([events, 0] * 80)
+    counts = PersonCounts(training=np.full(160, 10), validation=np.full(40, 10), second_class=second_class)
+    bounds = PersonBounds(max_rows=10, has_single_events=has_single_events)
+    assert (min_training_persons(make_study(epsilon=3.0), counts, bounds) <= 160) == is_enough
 
 
 def person_periods(persons, seed):
