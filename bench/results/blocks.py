@@ -50,7 +50,7 @@ PRIVATE_STUDIES = {
 }
 PERSON_TABLES = {
     "periods": "years until death",
-    "small": "the same, at small sites",
+    "small": "years until death, at small sites",
     "repeated": "repeated measures",
     "constant": "one label for each person",
     "single": "one row for each person",
