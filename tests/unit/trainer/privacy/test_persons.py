@@ -26,6 +26,7 @@ from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.metric_noise import LOSS_BOUND
 from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.readiness.training import _describe_unit
 from appliance.site.work_orders import WorkOrder
 from appliance.study_setup.study_file import parse_valid_study
 from appliance.task_types.tabular_options import parse_options
@@ -509,3 +510,11 @@ def test_round_on_noise_alone_is_charged_once_however_often_it_is_retried(tmp_pa
             session.execute(order, functools.partial(bytes, base), lambda *_: "")
         spent.append(trainer.account._entry.spent.rounds)
     assert spent == [1, 1]
+
+
+@pytest.mark.parametrize(("persons", "is_warned"), [(60, True), (300, False)])
+def test_check_warns_of_a_site_with_few_persons(tmp_path, persons, is_warned):
+    study = make_study({**TREES, "numbers": ["age"], "rows_per_person": 20, "single_events": True}, epsilon=3.0, last=4)
+    trainer = trainer_of(tmp_path, study, person_periods(persons, seed=0))
+    report = " ".join(_describe_unit(study, trainer.task, trainer.account.plan))
+    assert ("noise, so" in " ".join(report.split())) == is_warned
