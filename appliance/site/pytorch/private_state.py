@@ -45,7 +45,7 @@ class _Result(NamedTuple):
 _Results = dict[int, _Result]
 
 
-_SampleLoss = Callable[[Sample], Tensor]
+_SampleLoss = Callable[[Sample], Tensor | None]
 
 
 def drawing_with_probe(
@@ -53,14 +53,16 @@ def drawing_with_probe(
 ) -> Callable[[], Iterator[Any]]:
     """Return ``draw``, which now probes the first batch of this process that has several units."""
 
-    def compute_loss(sample: Sample) -> Tensor:
+    def compute_loss(sample: Sample) -> Tensor | None:
         snapshot = ModuleSnapshot(model, loss)  # training undoes these writes too
         try:
             inputs, target = sample
             value: Tensor = loss(run_model(model, inputs), target)
-            return value
+        except Exception:  # a user's code may raise anything, and training omits such a sample
+            return None
         finally:
             snapshot.restore()
+        return value
 
     def draw_and_probe() -> Iterator[Any]:
         global _is_probed  # noqa: PLW0603 - a later probe would find the state already filled
@@ -136,8 +138,8 @@ def _compute_results(
         hasher = hashlib.blake2b(digest_size=16)
         has_failed = False
         for sample in reader.read(units[index]):
-            has_failed |= sample is None
             result = sample if sample is None or sample_loss is None else sample_loss(sample)
+            has_failed |= result is None
             for tensor in tensors_in(result):
                 elements = tensor.detach().contiguous().reshape(-1)
                 hasher.update(repr((tensor.shape, tensor.dtype)).encode())

@@ -97,7 +97,9 @@ def loss_fn(outputs, target):
 for _ in federate(model, keep=[optimizer], epochs=1):
     train_private(model, optimizer, make_samples, loss_fn, batch_size=64)
 """
-RUNNING_MAXIMUM = "highest[0] = max(highest[0], target.item()); return outputs.sum() / highest[0]"
+RUNNING_MAXIMUM = """assert target.item() % 5, "an invalid label"
+    highest[0] = max(highest[0], target.item())
+    return outputs.sum() / highest[0]"""
 REFUSED = {
     "state in the loss": (LOSS_OF.replace("LOSS", RUNNING_MAXIMUM), "forward or loss"),
     "no gradient": (LOSS_OF.replace("LOSS", "return torch.nn.functional.cross_entropy(outputs, target)"), "is 0"),
