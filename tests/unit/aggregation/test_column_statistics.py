@@ -17,7 +17,7 @@ Site = NDArray[np.float32]
 
 values = st.one_of(
     st.floats(-1e6, 1e6, width=32),
-    st.sampled_from([np.nan, 0.0, 1e-6, -1e12]),
+    st.sampled_from(np.array([np.nan, 0.0, 1e-6, -1e12], np.float32).tolist()),
 )
 sites = st.lists(
     arrays.arrays(np.float32, st.tuples(st.integers(MIN_ROWS, 40), st.just(2)), elements=values, fill=st.nothing()),
