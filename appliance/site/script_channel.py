@@ -19,8 +19,8 @@ import msgspec
 
 import appliance
 from appliance.common.errors import OperatorError, PrivacyError
-from appliance.common.private_process import CHANNEL_VARIABLE, is_private_process
 from appliance.site.channel_messages import Answer, Question, Refusal, Request, receive_reply, send
+from appliance.system.private_process import CHANNEL_VARIABLE, is_private_process
 
 _SERVER_MODULE = "appliance.trainer.units.alone"
 _NOT_INHERITED = (
@@ -89,7 +89,7 @@ def _connect() -> socket.socket:
 def _start_own_server() -> socket.socket:
     """Return the socket to a child process, which serves the dataset that the environment declares."""
     if importlib.util.find_spec("appliance.trainer") is None:
-        raise OperatorError("the standalone client can't read a dataset", remedy="install p2pfl-node instead")
+        raise OperatorError("the standalone client can't read a dataset", remedy="install the whole package")
 
     own_end, server_end = socket.socketpair()
     for end in (own_end, server_end):

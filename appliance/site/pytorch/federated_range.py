@@ -9,7 +9,6 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
-from appliance.common.private_process import is_private_process
 from appliance.site.pytorch.evaluation import Evaluate
 from appliance.site.pytorch.federated_loop import FederatedLoop, ScriptArguments
 from appliance.site.pytorch.membership import find_membership
@@ -17,6 +16,7 @@ from appliance.site.pytorch.notices import Notices
 from appliance.site.pytorch.personal_loop import PersonalLoop
 from appliance.site.pytorch.private_loop import PrivateLoop
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule, StepSchedule
+from appliance.system.private_process import is_private_process
 
 
 def federate(

@@ -8,7 +8,6 @@ from typing import Any
 
 from appliance.common.errors import OperatorError
 from appliance.common.layer_patterns import LayerPatterns
-from appliance.common.private_process import is_private_process
 from appliance.site.pytorch.federated_loop import ScriptArguments
 from appliance.site.pytorch.hugging_face_callback import HuggingFaceHooks
 from appliance.site.pytorch.lightning_callback import LightningHooks
@@ -16,6 +15,7 @@ from appliance.site.pytorch.membership import find_membership
 from appliance.site.pytorch.private_rules import refuse
 from appliance.site.pytorch.sharded_trainers import refuse_sharding
 from appliance.site.pytorch.trainer_rounds import TrainerRounds
+from appliance.system.private_process import is_private_process
 
 LOWEST_VERSIONS = {"lightning": "2.1", "pytorch_lightning": "2.1", "transformers": "4.49"}
 """The libraries, by their top-level package. The callbacks use private names, which earlier versions lack."""

@@ -10,7 +10,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from appliance.common.errors import OperatorError
-from appliance.common.private_process import UPGRADE_STEP, is_private_process
 from appliance.dp_sgd.epoch import EpochOutcome, EpochPlan, MakeSamples, UnitReader, train_epoch
 from appliance.dp_sgd.noise_alone import NoiseAloneError
 from appliance.site import units
@@ -20,6 +19,7 @@ from appliance.site.pytorch.private_round import PrivateRound
 from appliance.site.pytorch.private_state import drawing_with_probe
 from appliance.site.pytorch.script_module import unwrap
 from appliance.site.records import Records
+from appliance.system.private_process import UPGRADE_STEP, is_private_process
 
 LossFunction = Callable[[Any, Any], Tensor]
 

@@ -10,7 +10,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from appliance.common.errors import OperatorError, PrivacyError
-from appliance.common.private_process import UPGRADE_STEP
 from appliance.protocol.model_metadata import FINAL_EVALUATION
 from appliance.site import private_rounds
 from appliance.site.channel_messages import Grant
@@ -27,6 +26,7 @@ from appliance.site.pytorch.schedules import Schedule
 from appliance.site.script_channel import require_channel
 from appliance.site.units import Placeholder
 from appliance.site.work import Work
+from appliance.system.private_process import UPGRADE_STEP
 from appliance.tensors.module_snapshot import ModuleSnapshot
 
 log = logging.getLogger(__name__)

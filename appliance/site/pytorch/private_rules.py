@@ -16,9 +16,9 @@ from torch.optim import LBFGS, Optimizer, SparseAdam
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from appliance.common.errors import OperatorError
-from appliance.common.private_process import stepped_optimizers
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
 from appliance.site.pytorch.gradient_trace import TraceHook
+from appliance.system.private_process import stepped_optimizers
 
 
 def refuse(what: str, reason: str, remedy: str) -> OperatorError:

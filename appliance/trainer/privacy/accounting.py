@@ -34,7 +34,7 @@ _MIN_DISCRETIZATION = 1e-4
 _MAX_DISCRETIZATION = 3e-3
 
 
-class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
+class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The allocation of a study's privacy budget at one site.
 
     Attributes:
@@ -46,7 +46,7 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
         steps: the number of DP-SGD steps per round. A round of trees is one step with a sampling rate of 1.
         rate: the Poisson sampling rate.
         noise: the noise multiplier of DP-SGD.
-        unit: what the guarantee protects. Releases before 0.9 stored none.
+        unit: what the guarantee protects. It is stored unless it is a row, as for all releases before 0.9.
         id_column: the declared ``id`` if the unit is the person; otherwise empty.
         max_rows: for a task by person, the most rows that count for one person; otherwise 0. ``rows`` then counts these
             rows, and ``cases`` counts them in units of ``max_rows``.

@@ -12,7 +12,7 @@ from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.study import Study
-from appliance.task_types.tabular_options import parse_options
+from appliance.task_types.registry import task_type
 from appliance.trainer.privacy.accounting import ROW_COUNTS_FRACTION, full_budget_sigma
 
 _Integers = NDArray[np.int64]
@@ -88,12 +88,11 @@ class PersonCounts:
 
 def find_declared_bounds(study: Study) -> PersonBounds | None:
     """Return the bounds that a study by person declares, or None. Raises OperatorError."""
-    if study.task.name != "tabular":
+    declared = task_type(study.task).person_bounds()
+    if declared is None:
         return None
-    options = parse_options(study.task.options)
-    if not options.rows_per_person:
-        return None
-    return PersonBounds(max_rows=options.rows_per_person, has_single_events=options.single_events is True)
+    max_rows, has_single_events = declared
+    return PersonBounds(max_rows=max_rows, has_single_events=has_single_events)
 
 
 def derive_bounds(tables: Iterable[PersonCounts]) -> PersonBounds:

@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import NoReturn, TypedDict
 
 from appliance.common.errors import OperatorError
-from appliance.common.private_process import is_private_process, record_optimizer_steps
+from appliance.system.private_process import is_private_process, record_optimizer_steps
 from appliance.trainer.programs.descendants import exit_with_parent, fork_under_subreaper
 from appliance.trainer.programs.failures import Failure, locate_failure
 from appliance.trainer.programs.links import create_links

@@ -13,7 +13,7 @@ from typing import NamedTuple, cast, get_args
 
 from appliance.common.data_problems import SITE_EXCEPTIONS, ExceptionType
 from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED, MissingPackageError, OperatorError
-from appliance.common.private_process import UPGRADE_STEP, is_private_process
+from appliance.system.private_process import UPGRADE_STEP, is_private_process
 
 _MAX_CAUSES = 20
 _MAX_TEXT_LENGTH = 800

@@ -12,10 +12,10 @@ from typing import IO
 
 import appliance
 from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED
-from appliance.common.private_process import PRIVATE_VARIABLE
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
+from appliance.system.private_process import PRIVATE_VARIABLE
 from appliance.system.terminal import STDERR, STDIN
 from appliance.task_types.registry import task_type
 from appliance.trainer.confinement import launch

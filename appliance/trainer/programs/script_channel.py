@@ -6,8 +6,8 @@ import socket
 import threading
 from pathlib import Path
 
-from appliance.common.private_process import CHANNEL_VARIABLE
 from appliance.site.channel_messages import Answer, Question
+from appliance.system.private_process import CHANNEL_VARIABLE
 from appliance.trainer.units.server import UnitServer, serve
 
 CLOSE_TIMEOUT_S = 5.0

@@ -56,6 +56,7 @@ SPECIAL_VALUES = {
     "task.options.last_layer": ["computed"],
     "task.options.model": [REMOVED],
     "task.options.reader": [2],
+    "task.options.single_events": [False],
     "task.options.initialization": ["he"],
     "training.schedule": ["cosine"],
     "privacy.mechanism": ["dp-sgd"],

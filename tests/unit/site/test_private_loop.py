@@ -12,13 +12,13 @@ from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from appliance.common.errors import OperatorError, PrivacyError
-from appliance.common.private_process import CHANNEL_VARIABLE, PRIVATE_VARIABLE
 from appliance.dp_sgd.noise_alone import NoiseAloneError
 from appliance.protocol.settings import Data, Privacy
 from appliance.site.channel_messages import Grant
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import SIMULATION_VARIABLE
 from appliance.site.units import Placeholder
+from appliance.system.private_process import CHANNEL_VARIABLE, PRIVATE_VARIABLE
 from appliance.trainer.programs.script_channel import ScriptChannel
 from appliance.trainer.units.server import ScriptLedger, UnitServer
 from p2pfl_node import federate, federate_trainer, steps_per_epoch, train_private

@@ -92,7 +92,9 @@ def test_study_trains_by_person_and_bounds_a_person():
 
 @pytest.mark.slow
 def test_private_draft_passes_the_check_by_person():
-    write(FILES, *LINES)
+    files = [f"x/{number}.png" for number in range(240)]
+    rows = [f"{file},{'ab'[number % 2]},p{number // 2}" for number, file in enumerate(files)]
+    write(files, LINES[0], *rows)
     run("init", "c", "--data=images:d", "--labels", TABLE, "--id", "who", "--task-folder", ".")
     run("study", "new", "s", *SMALL, "--epsilon", "8", *CONFIG)
     assert load_study(Path("s.toml")).privacy.epsilon == 8

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from appliance.backup.ledgers import merge_ledgers
 from appliance.common.errors import OperatorError, PrivacyError, StateError
 from appliance.common.ids import compute_digest
-from appliance.common.private_process import CHANNEL_VARIABLE
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.site import private_rounds, units
@@ -20,6 +19,7 @@ from appliance.site.channel_messages import BeginRequest, Grant, Request, send
 from appliance.site.script_channel import require_channel
 from appliance.site.work import Work
 from appliance.site.work_orders import RecordedStudy, WorkOrder, is_charged_to_ledger
+from appliance.system.private_process import CHANNEL_VARIABLE
 from appliance.trainer.privacy import ledger, ledger_lock
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount

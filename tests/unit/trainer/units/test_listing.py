@@ -136,6 +136,20 @@ def test_arrays_without_an_entry_for_each_index_are_refused_without_their_length
     assert "37" not in str(raised.value).replace(str(tmp_path), "")
 
 
+@pytest.mark.parametrize("name", ["a.npz", "x.npy", "."])
+def test_pickled_array_is_refused_without_running_it(tmp_path, name):
+    class Payload:
+        def __reduce__(self):
+            return (tmp_path / "ran").touch, ()
+
+    objects = np.array([Payload()])
+    np.savez(tmp_path / "a.npz", x=objects)
+    np.save(tmp_path / "x.npy", objects)
+    with pytest.raises(OperatorError, match="Python objects"):
+        list_units(Data(path=tmp_path / name, privacy_unit="index"), "d")
+    assert not (tmp_path / "ran").exists()
+
+
 def test_npy_files_keep_their_dtype_and_a_leading_axis(tmp_path):
     np.save(tmp_path / "x.npy", np.arange(6, dtype=">i2").reshape(1, 2, 3))
     for path, name in ((tmp_path, "x"), (tmp_path / "x.npy", "data")):
