@@ -92,7 +92,7 @@ def test_study_trains_by_person_and_bounds_a_person():
 
 @pytest.mark.slow
 def test_private_draft_passes_the_check_by_person():
-    files = [f"x/{number}.png" for number in range(240)]
+    files = [f"x/{number}.png" for number in range(400)]
     rows = [f"{file},{'ab'[number % 2]},p{number // 2}" for number, file in enumerate(files)]
     write(files, LINES[0], *rows)
     run("init", "c", "--data=images:d", "--labels", TABLE, "--id", "who", "--task-folder", ".")
