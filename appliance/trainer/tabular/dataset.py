@@ -161,7 +161,7 @@ def read_dataset(
     features = feature_matrix(table, options)
 
     notes = format_report(table, options)
-    notes += map(warning_line, [] if by_person else lacking_column_warnings(table, split))
+    notes += map(warning_line, _split_warnings(table, split, by_person=by_person))
     notes += map(warning_line, [*copies, *_person_warnings(table, person_column)])
 
     keep, warnings = _select_splittable(table, keep, split_columns, needs_rows=needs_rows)
@@ -228,6 +228,12 @@ def _has_identifier(table: Table, column: str) -> NDArray[np.bool_]:
     names, indices = table.identifier_column(column)
     is_named = np.array([name != "" for name in names])
     return is_named[indices]
+
+
+def _split_warnings(table: Table, split: Split, *, by_person: bool) -> list[str]:
+    if by_person:
+        return []
+    return list(lacking_column_warnings(table, split))
 
 
 def _person_warnings(table: Table, person_column: str) -> list[str]:
