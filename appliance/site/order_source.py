@@ -43,11 +43,18 @@ class OrderSource:
     """
 
     def __init__(
-        self, node: Connection, study: str | None, *, until_finished: bool, trains_privately: bool = False
+        self,
+        node: Connection,
+        study: str | None,
+        *,
+        until_finished: bool,
+        trains_privately: bool = False,
+        is_restartable: bool = False,
     ) -> None:
         bundle_study, _, bundle_study_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
         self._bundle_study_digest = bundle_study_digest
         self.node = node
+        self.is_restartable = is_restartable
         if bundle_study_digest:
             node.is_trainer = True
         self.study = bundle_study or study

@@ -13,7 +13,7 @@ from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.zero_copy import hash_buffer
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.protocol.settings import FLOWER_TASK
-from appliance.site.connection import RETRY_S, Connection, Ending, ProblemKind, RoundOverError
+from appliance.site.connection import RETRY_S, Connection, Ending, ProblemKind, Requester, RoundOverError
 from appliance.site.devices import DeviceWatch
 from appliance.site.mapped_file import Content
 from appliance.site.order_source import OrderSource
@@ -130,6 +130,10 @@ class WorkLoop:
             self._warnings.add(message)
             log.warning("%s", message)
 
+    def send_initial_model(self, node: Requester, number: int, weights: Content, metrics: bytes) -> None:
+        query = {"restartable": 1} if self._orders.is_restartable else {}
+        send_result(node, number, Result(weights=weights, query=query, metrics=metrics))
+
     def _prepare(self, order: dict[str, Any]) -> "_LoopWork | None":
         """Return the work for the program, with its base model downloaded; None if the order is already handled."""
         is_resubmitted = self._resubmit(order)
@@ -205,9 +209,8 @@ class WorkLoop:
             self.node.local_models = {}
 
         if not work.is_submitted:
-            result = Result(weights=work.initial, metrics=self.latest_metrics or b"")
             with contextlib.suppress(*_INTERRUPTIONS):
-                send_result(self.node, work.number, result)
+                self.send_initial_model(self.node, work.number, work.initial, self.latest_metrics or b"")
 
     @contextlib.contextmanager
     def _heartbeats(self, work: "_LoopWork") -> Iterator[None]:
@@ -264,8 +267,7 @@ class WorkLoop:
         if base is None:
             return
 
-        result = Result(weights=base, metrics=self.latest_metrics or b"")
-        send_result(node, order["number"], result)
+        self.send_initial_model(node, order["number"], base, self.latest_metrics or b"")
         if self.latest_metrics is None:
             self.warn_once(order["study"]["name"], "it has no custom metrics: this program was too busy to name them")
 
@@ -407,7 +409,7 @@ class _InitialEvaluation(_LoopWork):
 
         metrics = result.metrics or self._loop.latest_metrics or b""
         try:
-            send_result(self._site, self.number, Result(weights=self.initial, metrics=metrics))
+            self._loop.send_initial_model(self._site, self.number, self.initial, metrics)
         except _INTERRUPTIONS as error:
             log.warning("study %s: the node did not take the initial model: %s", self.study["name"], error)
             return False

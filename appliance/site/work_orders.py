@@ -345,6 +345,7 @@ class Assignment:
 
     Attributes:
         is_auxiliary: whether the work is for a second process of the trainer, because the first must keep its state.
+        has_begun: whether the code and the data are loaded for this work.
         is_with_trainer: whether the built-in trainer has taken the work, or a program that it has started.
         last_contribution: ``RecordedStudy.last_round`` of a study with ``privacy.epsilon``, or 0 if there is none.
         committed_epsilon: the highest epsilon that the study's models record, from any site.
@@ -363,6 +364,7 @@ class Assignment:
         data_problem: the kind of problem that the trainer has found in its data, if any.
         code_failure: where the code of the study's bundle has raised an exception, if it has.
         has_own_loop: whether the task overrides ``Task.fit``. The trainer reports it for an initial model.
+        is_restartable: whether a restart between rounds loses nothing. A program declares it with an initial model.
         notices: the program's notices, by their keys.
         metric_names: the metrics that a program has reported by name, as the study names them.
         allows_any_metric: whether the program needs no loss, accuracy or monitored metric. Only for ``simulate``.
@@ -374,6 +376,7 @@ class Assignment:
     def __init__(self, order: WorkOrder) -> None:
         self.order = order
         self.is_auxiliary = False
+        self.has_begun = False
         self.is_with_trainer = False
         self.last_contribution: Round = 0
         self.committed_epsilon = 0.0
@@ -393,6 +396,7 @@ class Assignment:
         self.data_problem: DataProblem | None = None
         self.code_failure: CodeFailure | UnsetType = UNSET
         self.has_own_loop = False
+        self.is_restartable = False
         self.notices: dict[str, str] = {}
         self.metric_names: tuple[str, ...] = ()
         self.allows_any_metric = False
@@ -406,8 +410,10 @@ class Assignment:
         """Whether the work has completed, failed or been cancelled."""
         return self._result.done()
 
-    def record_fraction(self, fraction_done: float) -> None:
+    def record_fraction(self, fraction_done: float, *, is_loading: bool = False) -> None:
         """Record the fraction that the trainer has reported. It falls if the trainer has restarted."""
+        if not is_loading:
+            self.has_begun = True
         if fraction_done > self._reported_fraction:
             self.advances += 1
         self._reported_fraction = fraction_done

@@ -71,7 +71,6 @@ class WorkQueue:
 
     Attributes:
         queued_jobs: the batch jobs that count as a trainer, although they are not connected yet.
-        round_study: the study that this site should be training, if any. The node keeps it up to date.
         evaluations: evaluation results on this site's validation set.
         idle_policy: limits on the trainer's local work while there is no assignment.
         info: this site's name and its studies. The node keeps it up to date.
@@ -89,7 +88,6 @@ class WorkQueue:
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
         self.evaluations = evaluations
         self.queued_jobs = queued_jobs or QueuedJobs(clock)
-        self.round_study: StudyName | None = None
         self._clock = clock
         self._loop = asyncio.get_running_loop()
 
@@ -141,21 +139,22 @@ class WorkQueue:
         if self._process_failure:
             return TrainerStatus(absence="task", reason=self._process_failure)
 
-        # A study of None stands for all studies.
-        programs = (self._unknown_program, *self._holders.values())
-        served = {program.study for program in programs if self._is_responsive(program)}
-        served |= {job.declaration.study for job in self.queued_jobs.active()}
-        if not served:
+        if not self._served_studies():
             return TrainerStatus(absence="trainer", reason=_NO_TRAINER_MESSAGE)
-
-        is_round_served = None in served or self.round_study in served
-        if self.round_study is not None and not is_round_served:
-            return TrainerStatus(
-                absence="trainer", reason="no program serves this study", unserved_study=self.round_study
-            )
         if self._loading is not None:
             return TrainerStatus(job_wait=self._loading, is_loading=True)
         return TrainerStatus(job_wait=self._queued_job_wait_reason())
+
+    def serves(self, study: StudyName) -> bool:
+        """Return whether a responsive program or a queued job would take a study's work."""
+        served = self._served_studies()
+        return None in served or study in served
+
+    def _served_studies(self) -> set[StudyName | None]:
+        """Return the studies of the responsive programs and the queued jobs. None stands for all studies."""
+        programs = (self._unknown_program, *self._holders.values())
+        served = {program.study for program in programs if self._is_responsive(program)}
+        return served | {job.declaration.study for job in self.queued_jobs.active()}
 
     @property
     def device(self) -> str:
@@ -274,7 +273,7 @@ class WorkQueue:
         self.advances.on_progress(number, fraction_done, self._current_order)
         assignment = self.find(number)
         if assignment is not None:
-            assignment.record_fraction(fraction_done)
+            assignment.record_fraction(fraction_done, is_loading=kind in ("loading", "export"))
             # A task also reports while it loads or evaluates, and its trainer kills it if it hangs.
             if assignment.is_with_trainer and not task_type(assignment.order.study.task).runs_program:
                 assignment.advances += 1
@@ -309,6 +308,7 @@ class WorkQueue:
         assignment.advances += 1
         if steps is None or not self._is_same_training(number, assignment.order):
             return
+        assignment.has_begun = True
         self._step_history.on_steps(assignment, steps, self._clock())
         if not assignment.has_recovered and self._step_history.has_passed_failure(assignment):
             assignment.has_recovered = True

@@ -231,6 +231,7 @@ class FederatedLoop:
 
     def _works(self, membership: Membership) -> Iterator[Work]:
         with self._site_type(membership.socket) as self._site:
+            self._site._is_restartable = not self._kept.is_empty
             works = self._site.work(
                 membership.study,
                 initial=self._module.state_dict(),
