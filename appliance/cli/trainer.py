@@ -98,19 +98,22 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         record_ledger_paths(directory / "privacy", config.data)
 
     processes: list[Supervised] = []
+    wakeups = []
     for file, config, settings in zip(files, configs, data_settings, strict=True):
         directory = folder or config.state / "trainer"
         setup = create_setup(file, config, settings, directory)
         if len(configs) > 1:
             setup = dataclasses.replace(setup, output_label=config.node)
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
-        task_processes = SupervisedProcess(setup), AuxiliaryProcess(setup), PersonalProcess(setup)
+        auxiliary = AuxiliaryProcess(setup)
+        wakeups.append(auxiliary.wakeup_socket)
+        task_processes = SupervisedProcess(setup), auxiliary, PersonalProcess(setup)
         for process in (*task_processes, ServerAppProcess(setup), DryRunProcess(setup, dry_run)):
             processes.append(_LabelledProcess(node=config.node, process=process))
         if _is_service(directory):
             processes.append(SandboxReporter(setup.socket))
 
-    Supervisor(processes).run()
+    Supervisor(processes, wakeups).run()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

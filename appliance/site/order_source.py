@@ -7,10 +7,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-import msgspec
-
 from appliance.common.errors import NodeGoneError
-from appliance.protocol.study import Study
 from appliance.site.connection import Connection, RoundOverError
 from appliance.site.work import Work
 
@@ -79,22 +76,14 @@ class OrderSource:
                 return order
         return {}
 
-    def poll(self, node: Connection, timeout_s: float | None = None) -> dict[str, Any] | None:
-        """Return a work order, or None if the long poll ends without one."""
+    def poll(self, node: Connection, timeout_s: float | None = None, *, is_busy: bool = False) -> dict[str, Any] | None:
+        """Return a work order, or None if the long poll ends without one. A busy program gets no training."""
         if not self._bundle_study_digest:
-            return node.poll(self.study, timeout_s)
+            return node.poll(self.study, timeout_s, is_busy=is_busy)
 
-        # Poll for all studies, because the node issues no work that nobody polls for. When the node issues another
-        # study's work, the trainer ends this program.
-        order = node.poll(study=None, timeout_s=timeout_s)
-        if order is None:
-            return None
-
-        study = msgspec.convert(order["study"], Study)
-        if study.digest == self._bundle_study_digest:
-            return order
-        time.sleep(POLL_TIMEOUT_S)
-        return None
+        # Hold the work of all studies, because the node issues no work that nobody polls for. When the node issues
+        # another study's work, the trainer ends this program.
+        return node.poll(study=None, timeout_s=timeout_s, digest=self._bundle_study_digest, is_busy=is_busy)
 
     def reject_if_unsupported(self, node: Connection, order: Mapping[str, Any]) -> bool:
         """Report the work as failed if it needs another kind of program. Return whether the work was rejected."""

@@ -238,24 +238,25 @@ class WorkLoop:
                     share, problem, kind = work.latest_progress
                     ending = Work(node, work.order).progress(share, problem, kind=kind)
 
-                    is_overdue = time.monotonic() > deadline
-                    if not self.model.has_initial_weights:
-                        continue
-                    has_ended_with_metrics = bool(ending) and self.latest_metrics is not None
-                    if is_overdue or has_ended_with_metrics:
+                    if self._may_serve_new_study(work, ending, is_overdue=time.monotonic() > deadline):
                         self._serve_new_study(node, done)
+
+    def _may_serve_new_study(self, work: "_LoopWork", ending: Ending, *, is_overdue: bool) -> bool:
+        """Return whether to submit an initial model that the program has not evaluated."""
+        if not self.model.has_initial_weights:
+            return False
+
+        is_evaluating = isinstance(work, _InitialEvaluation) and not ending
+        if is_evaluating:
+            return is_overdue
+        if self._orders.is_bundled:  # the trainer's auxiliary process serves other studies
+            return False
+        return is_overdue or self.latest_metrics is not None
 
     def _serve_new_study(self, node: Connection, done: threading.Event) -> None:
         """Poll once, and submit an initial model if the node requests it while the program is still busy."""
-        if self._orders.is_bundled:
-            states = node.site_info()["studies"] or {}
-            if states.get(self._orders.study) == "finished":
-                return  # a poll would take the site's work from the trainer
-
-        order = self._orders.poll(node)
-        if not order or order["kind"] != INITIAL_MODEL:
-            return
-        if done.is_set():
+        order = self._orders.poll(node, timeout_s=0.0, is_busy=True)
+        if not order or done.is_set():
             return
 
         is_rejected = self._orders.reject_if_unsupported(node, order)

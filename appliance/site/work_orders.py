@@ -20,7 +20,7 @@ from appliance.site.connection import Ending, FailureKind, ProblemKind
 from appliance.task_types.registry import task_type
 
 WorkKind = Literal["first"] | RoundKind
-ScriptState = Literal["running", "finishing", "ended", "failed"]
+ScriptState = Literal["running", "yielded", "finishing", "ended", "failed"]
 MAX_OUTCOME_LENGTH = 5000
 UNKNOWN_ORIGIN = "unknown"
 """The key of ``WorkOrder.origins`` for ancestors of the initial model whose studies the node does not know."""
@@ -207,12 +207,14 @@ class ProgramAdvance(Struct, frozen=True):
         count: differs from that of the previous advance.
         passed_rounds: how often the program has gone on to another round. It may also wait after it has submitted.
         has_trained: whether the program has taken a step in this work, or reported a progress above 0.
+        is_final_evaluation: whether the study may finish after this work.
     """
 
     count: int
     study: Digest
     passed_rounds: int
     has_trained: bool
+    is_final_evaluation: bool = False
 
 
 class SiteInfo(Struct, frozen=True):
@@ -222,7 +224,8 @@ class SiteInfo(Struct, frozen=True):
         studies: the state of each study, or None if this node does not currently know them.
         refused: the studies that this site has refused.
         work, work_study: the number of the unfinished work and the digest of its study; None if there is none.
-        has_auxiliary_work: whether the trainer's auxiliary process has work. Only that process sees it in ``work``.
+        has_auxiliary_work: whether the trainer's auxiliary process has work, or awaits the next sum of an analysis.
+            Only that process sees such work in ``work``, ``advances``, ``latest_advance`` and ``claims``.
         advances: ``Assignment.advances`` of ``work``.
         latest_advance: that of any program since the node started; None if there was none.
         claims: the number of times that the node has given a program a work order.
@@ -301,7 +304,8 @@ class ScriptReport(Struct, frozen=True, forbid_unknown_fields=True):
     """The state of a bundle's script. It stays at this site.
 
     Attributes:
-        state: ``finishing`` at the moment when the script outlasts its study, and takes no more work.
+        state: ``finishing`` at the moment when the script outlasts its study, and takes no more work. ``yielded`` if
+            it was ended for another study's work, and will start again.
         text: what has happened to the script, or what it does, as the predicate of a sentence.
     """
 
@@ -344,7 +348,7 @@ class Assignment:
     """A work order and its future result. A worker thread waits for the result, and the event loop sets it.
 
     Attributes:
-        is_auxiliary: whether the work is for a second process of the trainer, because the first must keep its state.
+        is_auxiliary: whether the work is for the trainer's auxiliary process, because the main process is not free.
         has_begun: whether the code and the data are loaded for this work.
         is_with_trainer: whether the built-in trainer has taken the work, or a program that it has started.
         last_contribution: ``RecordedStudy.last_round`` of a study with ``privacy.epsilon``, or 0 if there is none.

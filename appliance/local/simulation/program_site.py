@@ -127,8 +127,7 @@ class ProgramSite:
             yield self
         finally:
             self._is_stopping = True
-            assignment = self._queue.current
-            if assignment is not None:
+            for assignment in self._queue.unfinished:
                 assignment.cancel("stop")
             self.end_program()
             self._launcher_thread.shutdown()

@@ -1,7 +1,7 @@
 """The latest advance of a site's programs, by which the trainer tells a slow program from one that hangs."""
 
 from appliance.node.api.programs import Caller
-from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
+from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND
 from appliance.site.work_orders import ProgramAdvance, WorkOrder
 
 _REMEMBERED_WORKS = 16
@@ -48,7 +48,11 @@ class ProgramAdvances:
             return
         count = 1 if self.latest is None else self.latest.count + 1
         self.latest = ProgramAdvance(
-            count=count, study=order.study.digest, passed_rounds=self._passed_rounds, has_trained=has_trained
+            count=count,
+            study=order.study.digest,
+            passed_rounds=self._passed_rounds,
+            has_trained=has_trained,
+            is_final_evaluation=order.kind == FINAL_EVALUATION,
         )
 
 

@@ -1,8 +1,9 @@
-"""Single-slot queue that passes work from the node to its trainer, and results back."""
+"""The queue that passes work from the node to its trainer, and results back."""
 
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable
 
 import msgspec
 
@@ -19,9 +20,8 @@ from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.node.api.program_advances import ProgramAdvances
 from appliance.node.api.programs import Caller, Program, QueuedJobs
-from appliance.node.api.step_history import StepHistory
+from appliance.node.api.work_slot import QueuedWork, WorkSlot
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import MAX_NAMED_PROGRAMS, MAX_SITE_PROBLEMS, CodeFailure, SiteProblem, SitePrograms
 from appliance.protocol.model_metadata import INITIAL_MODEL
@@ -45,10 +45,11 @@ BUSY_TRAINER_TIMEOUT_S = 300.0
 """Time without contact after which a busy trainer is reported as missing. The Python client reports every few seconds,
 and other trainers between mini-batches."""
 OTHER_STUDY_TIMEOUT_S = 60.0
-"""How long an initial model or an analysis waits for a trainer that polls for another study only. No training runs
-meanwhile."""
+"""How long an initial model or an analysis waits for a trainer that polls for another study only."""
 OTHER_WORK_TIMEOUT_S = 540.0
 """How long an initial model or an analysis waits for a busy trainer. ``study start`` waits for at least ten minutes."""
+AUXILIARY_IDLE_TIMEOUT_S = 60.0
+"""How long the auxiliary process keeps the table of an unfinished analysis for its next sum."""
 REFUSAL_LOG_INTERVAL_S = 3600.0
 
 _NO_TRAINER_MESSAGE = (
@@ -58,13 +59,18 @@ _NO_LEDGER_MESSAGE = (
     "a study with privacy.mechanism needs the trainer's ledger, and this site runs its own training program; stop "
     "that, and run p2pfl-node trainer"
 )
+_NO_ANALYSIS_MESSAGE = "this site's training program serves another study; an analysis needs p2pfl-node trainer"
+_BUSY_REASON = "is still busy with earlier work: try again later, or start the study at another site"
 _UNKNOWN_CALLER = Caller()
+_AUXILIARY_CALLER = Caller(is_trainer=True, is_auxiliary=True)
 
 log = logging.getLogger(__name__)
 
 
 class WorkQueue:
-    """Holds one assignment at a time. ``run`` blocks the calling thread; all other methods run in the event loop.
+    """Holds a training and, beside it, a sum of an analysis or an initial model.
+
+    ``run`` blocks the calling thread; all other methods run in the event loop.
 
     A program holds the work that it polls for. Once it is given work for a study, it also holds that study's later
     work. No other program gets the held work until the holder disconnects or falls silent.
@@ -81,8 +87,6 @@ class WorkQueue:
         data_reports: where the programs' notices are stored. The node sets it; ``check`` and ``simulate`` have none.
         scripts: the trainer's reports on the bundles' scripts.
         lacks_sandbox: whether the trainer service has reported that systemd did not apply its mounts.
-        claims: see ``SiteInfo``.
-        advances: has ``SiteInfo.latest_advance``.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
@@ -96,17 +100,13 @@ class WorkQueue:
         self._unknown_program = Program(caller=_UNKNOWN_CALLER, study=None, contact_at=clock())
         self._refusal_throttle = Throttle(REFUSAL_LOG_INTERVAL_S)
 
-        self._claimed_at = clock()
+        self._main = WorkSlot()
+        self._auxiliary = WorkSlot()
+        self._auxiliary_result_at = clock()
         self._last_number = 0
-        self._unclaimed_since: float | None = None
-        self._current: Assignment | None = None
-        self._previous: Assignment | None = None
-        self._last_completed: Assignment | None = None
         self._work_available = asyncio.Event()
         self._is_closed = False
         self._process_failure = ""
-        self._loading: WaitReason | None = None
-        self._step_history = StepHistory()
 
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
@@ -119,8 +119,6 @@ class WorkQueue:
         self.data_reports: DataReportStore | None = None
         self.scripts = ScriptReports(clock)
         self.lacks_sandbox = False
-        self.claims = 0
-        self.advances = ProgramAdvances()
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
@@ -141,8 +139,8 @@ class WorkQueue:
 
         if not self._served_studies():
             return TrainerStatus(absence="trainer", reason=_NO_TRAINER_MESSAGE)
-        if self._loading is not None:
-            return TrainerStatus(job_wait=self._loading, is_loading=True)
+        if self._main.loading is not None:
+            return TrainerStatus(job_wait=self._main.loading, is_loading=True)
         return TrainerStatus(job_wait=self._queued_job_wait_reason())
 
     def serves(self, study: StudyName) -> bool:
@@ -185,14 +183,14 @@ class WorkQueue:
 
     def _queued_job_wait_reason(self) -> WaitReason | None:
         """Return the wait for a queued job, unless a program has begun the current work."""
-        current = self.current
-        if current is None or current.fraction_done:
+        works = self._main.unfinished or self._auxiliary.unfinished
+        if not works or works[0].assignment.fraction_done:
             return None
-        job = self.queued_jobs.find(current.order.study.name)
+        work = works[0]
+        job = self.queued_jobs.find(work.assignment.order.study.name)
         if job is None:
             return None
-        is_claimed = self._unclaimed_since is None
-        if is_claimed and self._claimed_at > job.declared_at:
+        if work.claimed_at is not None and work.claimed_at > job.declared_at:
             return None
 
         reason = f"waiting for this site's queued job {job.declaration.name}".strip()
@@ -223,15 +221,14 @@ class WorkQueue:
         return bool(program.open_connections) and self._is_responsive(program)
 
     def _is_busy(self, program: Program) -> bool:
-        """Return whether a program is doing the current work, or training that was interrupted to start a study."""
-        current = self.current
+        """Return whether a program is doing unfinished work, or cancelled work while an initial model waits for it."""
         dispatched = program.assignment
-        if current is None or dispatched is None:
+        if dispatched is None:
             return False
-        if dispatched is current:
+        if not dispatched.is_done:
             return True
 
-        is_starting_study = current.order.kind == INITIAL_MODEL
+        is_starting_study = any(each.order.kind == INITIAL_MODEL for each in self.unfinished)
         return is_starting_study and bool(dispatched.ending)
 
     def _enqueue(self, assignment: Assignment) -> None:
@@ -240,37 +237,94 @@ class WorkQueue:
         self._last_number = max(self._last_number + 1, microseconds)
         assignment.order = msgspec.structs.replace(assignment.order, number=self._last_number)
 
-        self._previous = self._current
-        self._current = assignment
-        self._unclaimed_since = self._clock()
+        is_main_process_unavailable = self._main.current is not None or self._has_general_program()
+        if _is_second_slot(assignment.order) and is_main_process_unavailable:
+            assignment.is_auxiliary = True
+        self._slot(is_auxiliary=assignment.is_auxiliary).add(assignment, self._clock())
         self._work_available.set()
+
+    def _has_general_program(self) -> bool:
+        """Return whether the site's own program polls for all studies, so that the built-in trainer stands by."""
+        holder = self._holders.get(None)
+        return holder is not None and not holder.caller.is_trainer and self._is_alive(holder)
+
+    def _slot(self, *, is_auxiliary: bool) -> WorkSlot:
+        return self._auxiliary if is_auxiliary else self._main
+
+    def _slot_of(self, number: int) -> WorkSlot:
+        """Return the slot of a work. Unknown work is training from before a restart of the node."""
+        return self._slot(is_auxiliary=self._auxiliary.find(number) is not None)
 
     # --- called for the trainer --------------------------------------------------------------------------------------
 
     @property
-    def current(self) -> Assignment | None:
-        """The unfinished assignment, if there is one."""
-        if self._current is None or self._current.is_done:
-            return None
-        return self._current
+    def unfinished(self) -> list[Assignment]:
+        return [work.assignment for work in self._unfinished_works()]
+
+    def _unfinished_works(self) -> list[QueuedWork]:
+        """Return the auxiliary work first, because it is short."""
+        return [*self._auxiliary.unfinished, *self._main.unfinished]
+
+    def site_info(self, *, is_auxiliary: bool) -> SiteInfo:
+        """Return ``info`` with the work of the trainer's auxiliary process, or else of its main process."""
+        slot = self._slot(is_auxiliary=is_auxiliary)
+        info = msgspec.structs.replace(
+            self.info,
+            claims=slot.claims,
+            latest_advance=slot.advances.latest,
+            has_auxiliary_work=self._needs_auxiliary_process(),
+        )
+
+        current = slot.current
+        if current is None:
+            return info
+        order = current.order
+        return msgspec.structs.replace(
+            info, work=order.number, work_study=order.study.digest, advances=current.advances
+        )
+
+    def _needs_auxiliary_process(self) -> bool:
+        """Return whether the auxiliary process has work, or may soon get the next sum of its analysis."""
+        if any(self._may_take(_AUXILIARY_CALLER, work.assignment) for work in self._auxiliary.unfinished):
+            return True
+
+        latest = self._auxiliary.latest
+        if latest is None or not latest.is_with_trainer or latest.order.study.kind.has_model:
+            return False
+        is_recent = self._clock() < self._auxiliary_result_at + AUXILIARY_IDLE_TIMEOUT_S
+        states = self.info.studies or {}
+        return is_recent and states.get(latest.order.study.name, "open") == "open"
+
+    async def wait_for_auxiliary_work(self, timeout_s: float) -> None:
+        """Return once the trainer needs its auxiliary process, or after ``timeout_s``."""
+        await self._wait_until(self._needs_auxiliary_process, timeout_s)
+
+    async def _wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not condition() and not self._is_closed:
+                    self._work_available.clear()
+                    await self._work_available.wait()
 
     def find(self, number: int) -> Assignment | None:
-        """Return the current assignment if it has this number. Also records that the trainer is alive."""
+        """Return the unfinished assignment with this number, if any. Also records that the trainer is alive."""
         self._record_contact(number)
-        current = self.current
-        if current is None or current.order.number != number:
+        assignment = self._slot_of(number).find(number)
+        if assignment is None or assignment.is_done:
             return None
-        return current
+        return assignment
 
     def on_progress(self, number: int, fraction_done: float, problem: str, kind: ProblemKind = "other") -> Ending:
         """Record the trainer's progress. Return "pause" or "stop" if the work must end, and "" if it continues."""
+        slot = self._slot_of(number)
         if problem and kind == "loading":
-            self._loading = self._loading or WaitReason(reason=problem, since=self._clock(), until=None)
+            slot.loading = slot.loading or WaitReason(reason=problem, since=self._clock(), until=None)
             problem = ""
         else:
-            self._loading = None
+            slot.loading = None
 
-        self.advances.on_progress(number, fraction_done, self._current_order)
+        slot.advances.on_progress(number, fraction_done, slot.current_order)
+        self._fail_unclaimed_work(OTHER_WORK_TIMEOUT_S, _BUSY_REASON)
         assignment = self.find(number)
         if assignment is not None:
             assignment.record_fraction(fraction_done, is_loading=kind in ("loading", "export"))
@@ -283,13 +337,8 @@ class WorkQueue:
                 self._record_success(assignment)
             return ""
 
-        self._fail_unclaimed_work(
-            OTHER_WORK_TIMEOUT_S, "is still busy with earlier work: try again later, or start the study at another site"
-        )
-
-        for recent in (self._current, self._previous):
-            if recent is not None and recent.order.number == number:
-                return recent.ending or "stop"
+        if ended := slot.find(number):
+            return ended.ending or "stop"
         return "pause"  # this node has restarted, and may soon request the same training again
 
     def on_steps(self, number: int, steps: int | None) -> None:
@@ -298,19 +347,20 @@ class WorkQueue:
         After a pause or a restart of the node, a script first finishes its epoch, and may then submit that result.
         The steps of another round do not say how much of the current work is done.
         """
-        self._record_contact(number)
+        slot = self._slot_of(number)
+        assignment = self.find(number) or slot.current
         if steps is not None:
-            self.advances.add(number, self._current_order, has_trained=steps > 0)
-        assignment = self.current
+            slot.advances.add(number, slot.current_order, has_trained=steps > 0)
         if assignment is None:
             return
 
         assignment.advances += 1
-        if steps is None or not self._is_same_training(number, assignment.order):
+        reported = slot.find(number)
+        if steps is None or reported is None or not _is_same_work(reported.order, assignment.order):
             return
         assignment.has_begun = True
-        self._step_history.on_steps(assignment, steps, self._clock())
-        if not assignment.has_recovered and self._step_history.has_passed_failure(assignment):
+        slot.step_history.on_steps(assignment, steps, self._clock())
+        if not assignment.has_recovered and slot.step_history.has_passed_failure(assignment):
             assignment.has_recovered = True
             self._record_success(assignment)
 
@@ -319,25 +369,22 @@ class WorkQueue:
             assignment.hang = escape_unprintable(report.text)
         assignment.stalled_since = self._clock() - report.stalled_s if report.stalled_s else None
 
-    @property
-    def _current_order(self) -> WorkOrder | None:
-        return None if self.current is None else self.current.order
-
-    def _is_same_training(self, number: int, order: WorkOrder) -> bool:
-        """Return whether the work with this number is ``order``, or the interrupted work that it repeats."""
-        if number == order.number:
-            return True
-        if self._previous is None or self._previous.order.number != number:
-            return False
-        earlier = self._previous.order
-        return (earlier.study.digest, earlier.kind, earlier.round) == (order.study.digest, order.kind, order.round)
-
     async def next_order(
-        self, study: StudyName | None, timeout_s: float, caller: Caller = _UNKNOWN_CALLER
+        self,
+        study: StudyName | None,
+        timeout_s: float,
+        caller: Caller = _UNKNOWN_CALLER,
+        *,
+        digest: Digest | None = None,
+        is_busy: bool = False,
     ) -> WorkOrder | None:
         """Wait up to ``timeout_s`` for a work order for ``study``, or for any study if that is None.
 
         A trainer that polls during an assignment has restarted, so it gets the same order again.
+
+        Args:
+            digest: the only study whose orders the caller gets, although it holds the work of ``study``.
+            is_busy: whether the caller continues its work, and only takes an initial model or an analysis beside it.
 
         Raises:
             WorkHeldError: another program holds this work.
@@ -346,47 +393,56 @@ class WorkQueue:
             program = Program(caller=caller, study=study, contact_at=self._clock())
         else:
             program = self._register_holder(study, caller)
-            self._loading = None
-        self._process_failure = ""
+        if not caller.is_auxiliary and not is_busy:
+            self._main.loading = None
+            self._process_failure = ""
         if study is not None:
             self.readiness.on_own_program(study)
 
+        def find_work() -> QueuedWork | None:
+            return self._matching_work(program, digest, is_busy=is_busy)
+
         program.pending_polls += 1
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while self._matching_order(program) is None and not self._is_closed:
-                        self._work_available.clear()
-                        await self._work_available.wait()
+            await self._wait_until(find_work, timeout_s)
         finally:
             program.pending_polls -= 1
             program.contact_at = self._clock()
 
-        order = self._matching_order(program)
-        if order is not None and order.study.is_private_script and not caller.is_trainer:
+        work = find_work()
+        if work is None:
+            reason = "has not taken the work: see its log"
+            if study is not None:
+                reason = f"works only for the study {study}: run the new study's program too"
+            self._fail_unclaimed_work(OTHER_STUDY_TIMEOUT_S, reason)
+            return None
+
+        order = work.assignment.order
+        if order.study.is_private_script and not caller.is_trainer:
             self.on_failure(order.number, OperatorError(_NO_LEDGER_MESSAGE))  # the program keeps the work
             return None
-        if order is not None:
-            if not caller.is_auxiliary:
-                self._holders[order.study.name] = program
-            program.assignment = self.current
-            if self.current is not None:
-                self.current.is_with_trainer = caller.is_trainer
-            self.claims += 1
-            self.advances.on_claimed(order, caller)
-            self._unclaimed_since = None
-            self._claimed_at = self._clock()
-        elif study is None:
-            self._fail_unclaimed_work(OTHER_STUDY_TIMEOUT_S, "has not taken the work: see its log")
-        else:
-            self._fail_unclaimed_work(
-                OTHER_STUDY_TIMEOUT_S, f"works only for the study {study}: run the new study's program too"
-            )
+        self._record_claim(work, program, is_busy=is_busy)
         return order
 
+    def _record_claim(self, work: QueuedWork, program: Program, *, is_busy: bool) -> None:
+        assignment = work.assignment
+        caller = program.caller
+        if not caller.is_auxiliary:
+            self._holders[assignment.order.study.name] = program
+        if not is_busy:
+            program.assignment = assignment
+        assignment.is_with_trainer = caller.is_trainer
+        work.claimed_at = self._clock()
+
+        slot = self._slot(is_auxiliary=assignment.is_auxiliary)
+        slot.claims += 1
+        slot.advances.on_claimed(assignment.order, caller)
+
     def dry_run_orders(self) -> list[DryRunOrder]:
-        """Return the dry runs that the built-in trainer should do."""
-        return self.readiness.poll(self._current_order, self._clock())
+        """Return the dry runs that the built-in trainer should do. A study that has work needs none."""
+        orders = self.readiness.poll(self._main.current_order or self._auxiliary.current_order, self._clock())
+        working = [assignment.order.study for assignment in self.unfinished]
+        return [order for order in orders if order.study not in working]
 
     def _register_holder(self, study: StudyName | None, caller: Caller) -> Program:
         """Make the caller the holder of the work that it polls for. Raises WorkHeldError."""
@@ -421,35 +477,56 @@ class WorkQueue:
 
     def _fail_unclaimed_work(self, timeout_s: float, reason: str) -> None:
         """Fail an analysis or an initial model that no program has claimed in time, unless a queued job will do it."""
-        current = self.current
-        if current is None or self._unclaimed_since is None:
-            return
-        if self._clock() <= self._unclaimed_since + timeout_s:
-            return
-        if self.queued_jobs.find(current.order.study.name):
-            return
+        for work in self._unfinished_works():
+            study = work.assignment.order.study
+            is_overdue = work.claimed_at is None and self._clock() > work.queued_at + timeout_s
+            if not is_overdue or self.queued_jobs.find(study.name):
+                continue
+            if timeout_s < OTHER_WORK_TIMEOUT_S and self._will_be_taken(work.assignment):
+                continue
 
-        if not current.order.study.kind.has_model:
-            current.fail("this site's training program serves another study; an analysis needs p2pfl-node trainer")
-        elif current.order.kind == INITIAL_MODEL:
-            current.fail(f"this site's training program {reason}")
+            if not study.kind.has_model:
+                work.assignment.fail(_NO_ANALYSIS_MESSAGE)
+            elif work.assignment.order.kind == INITIAL_MODEL:
+                work.assignment.fail(f"this site's training program {reason}")
 
-    def _matching_order(self, program: Program) -> WorkOrder | None:
-        """Return the current work order if the program polls for its study and no other program holds that study."""
-        current = self.current
-        if current is None:
-            return None
+    def _will_be_taken(self, assignment: Assignment) -> bool:
+        """Return whether the auxiliary process or a program will take an assignment after its present work."""
+        if self.readiness.has_trainer(self._clock()) and self._may_take(_AUXILIARY_CALLER, assignment):
+            return True
 
-        caller = program.caller
-        if caller.is_trainer and caller.is_auxiliary != current.is_auxiliary:
-            return None  # a site's own programs take both kinds of work
+        busy = [program for program in self._holders.values() if self._is_alive(program) and self._is_busy(program)]
+        name = assignment.order.study.name
+        return any(program.study in (None, name) and self._may_take(program.caller, assignment) for program in busy)
 
-        order = current.order
-        if program.study not in {None, order.study.name}:
-            return None
-        if self._find_other_holder(order.study.name, program.caller):
-            return None
-        return order
+    def _matching_work(self, program: Program, digest: Digest | None, *, is_busy: bool) -> QueuedWork | None:
+        """Return the first work that a program polls for and may take; None if there is none."""
+        for work in self._unfinished_works():
+            order = work.assignment.order
+            is_wanted = program.study in (None, order.study.name) and digest in (None, order.study.digest)
+            if is_busy and not _is_second_slot(order):
+                continue
+            if is_wanted and self._may_take(program.caller, work.assignment):
+                return work
+        return None
+
+    def _may_take(self, caller: Caller, assignment: Assignment) -> bool:
+        if caller.is_trainer and caller.is_auxiliary != assignment.is_auxiliary:
+            return False  # a site's own programs take both kinds of work
+
+        study = assignment.order.study
+        is_analysis = not study.kind.has_model
+        if is_analysis and not caller.is_trainer and self.readiness.has_trainer(self._clock()):
+            return False  # the program could only reject it
+
+        holder = self._find_other_holder(study.name, caller)
+        if not caller.is_auxiliary:
+            return holder is None
+        if is_analysis:
+            return True
+
+        is_held_by_own_program = holder is not None and not holder.caller.is_trainer
+        return not is_held_by_own_program and not self._has_general_program()
 
     def on_device(self, assignment: Assignment, name: str) -> None:
         """Record the device of the program that has this assignment."""
@@ -468,17 +545,20 @@ class WorkQueue:
     def on_validation_metrics(self, number: int, metrics: ValidationMetrics) -> None:
         """Record the validation metrics of the most recently submitted weights."""
         self._record_contact(number)
-        if self._last_completed is not None and self._last_completed.order.number == number:
-            self._last_completed.validation_metrics = metrics
+        assignment = self._slot_of(number).find(number)
+        if assignment is not None and assignment.is_done and not assignment.ending:
+            assignment.validation_metrics = metrics
 
     def complete(self, assignment: Assignment, result: WorkResult) -> None:
-        """Complete the current assignment with the trainer's result."""
+        """Complete an assignment with the trainer's result."""
         # Uploading and storing a large model takes longer than an idle trainer may be silent.
         self._record_contact(assignment.order.number)
-        self.advances.add(assignment.order.number, assignment.order)
-        self._last_completed = assignment
-        self._step_history.on_completed(assignment)
+        slot = self._slot(is_auxiliary=assignment.is_auxiliary)
+        slot.advances.add(assignment.order.number, assignment.order)
+        slot.step_history.on_completed(assignment)
         self._record_success(assignment)
+        if assignment.is_auxiliary:
+            self._auxiliary_result_at = self._clock()
 
         study = assignment.order.study
         report = self.program_data.get(study.digest)
@@ -497,20 +577,22 @@ class WorkQueue:
 
     def on_failure(self, number: int | None, error: OperatorError, why: FailureKind = "task", pid: int = 0) -> None:
         """Record a failure of one assignment or, if ``number`` is None, of the process ``pid`` as a whole."""
-        self._loading = None
         if number is None:
+            self._main.loading = None
             self._on_process_failure(pid, str(error))
             return
 
+        slot = self._slot_of(number)
+        slot.loading = None
         assignment = self.find(number)
         if assignment is None:
             return
-        self._step_history.on_failed(assignment)
+        slot.step_history.on_failed(assignment)
         lacks_step = error.kind == NoStepError.kind  # that has its own absence, and a dry run could add nothing
         self._record_outcome(assignment, has_failed=why == "task" and not lacks_step)
         if not lacks_step:
             self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=str(error)))
-        self.advances.add(number, assignment.order)
+        slot.advances.add(number, assignment.order)
         assignment.fail(error, why)
 
         study = assignment.order.study.name
@@ -579,5 +661,15 @@ class WorkQueue:
             if program.assignment and program.assignment.order.number == number:
                 program.contact_at = self._clock()
                 is_known = True
-        if not is_known:
+        if not is_known and self._auxiliary.find(number) is None:
             self._unknown_program.contact_at = self._clock()
+
+
+def _is_second_slot(order: WorkOrder) -> bool:
+    """Return whether the node may request this work beside a training."""
+    return order.kind == INITIAL_MODEL or not order.study.kind.has_model
+
+
+def _is_same_work(earlier: WorkOrder, order: WorkOrder) -> bool:
+    """Return whether an order is the earlier one, or repeats it. Another study's commit changes only ``round``."""
+    return all(getattr(earlier, field) == getattr(order, field) for field in ("study", "kind", "study_round", "base"))

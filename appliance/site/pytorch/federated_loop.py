@@ -16,6 +16,7 @@ from appliance.site import units
 from appliance.site.client import Site
 from appliance.site.data_check import await_data_check
 from appliance.site.payloads import to_count
+from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
 from appliance.site.pytorch.gradient_scalers import GradientScalers
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
@@ -31,6 +32,8 @@ from appliance.site.pytorch.starting_weights import StartingWeights
 from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.step_watch import StepWatch
 from appliance.site.work import Work
+from appliance.site.yielding import FinalWork, declare_restartable, find_final_order, yielded_path
+from appliance.system.files import remove
 
 PROGRESS_INTERVAL_S = 0.25
 """A loop over steps reports to the node at most this often."""
@@ -231,23 +234,45 @@ class FederatedLoop:
 
     def _works(self, membership: Membership) -> Iterator[Work]:
         with self._site_type(membership.socket) as self._site:
-            self._site._is_restartable = not self._kept.is_empty
-            works = self._site.work(
-                membership.study,
-                initial=self._module.state_dict(),
-                statistics=self._module.statistics,
-                frozen=self._module.frozen,
-                metadata={**self._script.encode(), **self._module.adapter_metadata()},
-                until_finished=True,
-            )
-            for work in works:
-                self._check_work(work)
-                work._follow_model(self._module.root)
-                self._work = work
-                yield work
+            if not self._kept.is_empty:
+                self._site._is_restartable = True
+                declare_restartable()
+
+            final = self._find_final_work(self._site, membership)
+            if final is None:
+                yield from self._request_works(self._site, membership)
+            if self._work is None:  # the study may have finished during the wait
+                self._work = final or self._find_final_work(self._site, membership)
+                if self._work is not None:
+                    yield self._work
+                    remove(yielded_path(membership.checkpoints, membership.study))
 
         if self._work is None:
             raise OperatorError(f"the study {membership.study} has ended without work that this script could do")
+
+    def _request_works(self, site: Site, membership: Membership) -> Iterator[Work]:
+        works = site.work(
+            membership.study,
+            initial=self._module.state_dict(),
+            statistics=self._module.statistics,
+            frozen=self._module.frozen,
+            metadata={**self._script.encode(), **self._module.adapter_metadata()},
+            until_finished=True,
+        )
+        for work in works:
+            if self._work is None:
+                remove(yielded_path(membership.checkpoints, membership.study))
+            self._check_work(work)
+            work._follow_model(self._module.root)
+            self._work = work
+            yield work
+
+    def _find_final_work(self, site: Site, membership: Membership) -> FinalWork | None:
+        order = find_final_order(site, membership.checkpoints, membership.study)
+        if order is None:
+            return None
+        model = ProgramModel(self._module.state_dict(), self._module.statistics, self._module.frozen)
+        return FinalWork(site._connection, order, model)
 
     def _await_data_check(self, round_: Round) -> None:
         """Let the trainer restart this script if its data has changed. Nothing of the work is done or charged yet."""

@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,13 +15,13 @@ from msgspec import Struct
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.site.client import Site
-from appliance.site.order_source import POLL_TIMEOUT_S
 from appliance.site.own_model import BASE_KEY, OWN_MODEL_VARIABLE, PENDING_MAGIC, PersonalReport, pending_path
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.script_module import ScriptModule
 from appliance.site.work import Work
 from appliance.site.work_orders import SiteInfo
+from appliance.site.yielding import wait_for_studies
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory, remove, write_atomically
 from appliance.system.steps import count_advances
@@ -68,7 +67,7 @@ class PersonalSite:
         """Return whether this site has trained in the study, and the study has finished."""
         if not self.is_pending:
             return False
-        states = self._wait_for_info().studies or {}
+        states = wait_for_studies(self._site).studies or {}
         return states.get(self._study) == "finished"
 
     def fetch_start(self) -> tuple[Start, Work]:
@@ -78,7 +77,8 @@ class PersonalSite:
             raise OperatorError(f"{self._path} is damaged, so the personal epochs can't begin")
 
         trained_rounds = None
-        if final := self._wait_for_info().final_models.get(self._study):  # this site may have missed the last rounds
+        info = wait_for_studies(self._site)
+        if final := info.final_models.get(self._study):  # this site may have missed the last rounds
             if final.started_at != order["started_at"]:
                 self.forget()
                 raise OperatorError(f"this site has not trained since the study {self._study} was started again")
@@ -131,18 +131,6 @@ class PersonalSite:
 
     def _fetch_info(self) -> SiteInfo:
         return msgspec.json.decode(self._site.ask("GET", "/v1/site"), type=SiteInfo)
-
-    def _wait_for_info(self) -> SiteInfo:
-        """Wait until the node knows its studies."""
-
-        def request() -> SiteInfo | None:
-            info = self._fetch_info()
-            if info.studies is None:
-                time.sleep(POLL_TIMEOUT_S)
-                return None
-            return info
-
-        return self._site._connection.wait_for(request)
 
 
 def leave_own_model(module: ScriptModule, work: Work) -> bool:

@@ -26,6 +26,7 @@ from appliance.site.pytorch.schedules import Schedule
 from appliance.site.script_channel import require_channel
 from appliance.site.units import Placeholder
 from appliance.site.work import Work
+from appliance.site.yielding import FinalWork
 from appliance.system.private_process import UPGRADE_STEP
 from appliance.tensors.module_snapshot import ModuleSnapshot
 
@@ -91,7 +92,7 @@ class PrivateLoop(FederatedLoop):
         """Accept all work: a process with a ledger gets only that of its own study."""
 
     def _submit_size(self, work: Work) -> None:
-        if grant := self._begin(work):
+        if not isinstance(work, FinalWork) and (grant := self._begin(work)):
             private_rounds.submit(work, grant, {})
         if work.kind == FINAL_EVALUATION:  # afterwards, so that neither its time nor a crash delays the answer
             title = "the trained model" if is_simulated() else "the final model"  # a trial has only one round

@@ -15,6 +15,8 @@ from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.schedules import EpochSchedule, Schedule, StepSchedule
+from appliance.site.work import Work
+from appliance.site.yielding import FinalWork, find_final_order
 
 
 class TrainerRounds:
@@ -127,7 +129,17 @@ class TrainerRounds:
         ranks = Ranks()
         if ranks.rank == 0:
             with Site(self._membership.socket) as site:
-                work = next(site.work(self._membership.study, until_finished=True), None)
+                work = self._await_first_work(site)
                 self._first_round = None if work is None else Round.of_work(work)
         self._first_round = ranks.broadcast(self._first_round, Round)
         return self._first_round
+
+    def _await_first_work(self, site: Site) -> Work | None:
+        study = self._membership.study
+        checkpoints = self._membership.checkpoints
+        order = find_final_order(site, checkpoints, study)
+        if order is None:
+            if work := next(site.work(study, until_finished=True), None):
+                return work
+            order = find_final_order(site, checkpoints, study)
+        return None if order is None else FinalWork(site._connection, order)

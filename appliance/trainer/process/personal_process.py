@@ -1,4 +1,4 @@
-"""Starts a script again for its unfinished personal epochs, for which the node has no work order."""
+"""Starts a finished study's script again, for its personal epochs or because it had yielded to another study."""
 
 import logging
 import os
@@ -19,6 +19,7 @@ from appliance.trainer.programs.own_model import NO_MODEL_REMEDY, STATE_LOST, Ow
 from appliance.trainer.programs.runner import ProgramRunner
 from appliance.trainer.programs.script_end import WAITS_FOR_HOURS, is_outside_hours, report_script
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
+from appliance.trainer.programs.yielded_scripts import YieldedScripts
 
 MAX_FAILURES = 3
 """After this many failed starts for one study, only a new trainer tries again."""
@@ -66,10 +67,18 @@ class PersonalProcess:
             own.mark_unfinished()
             self._reported.discard(own.study.digest)
             if self._child is None and self._is_due(own):
-                pid = fork_child()
-                if not pid:
-                    self._serve(own)
-                self._child = pid, own.study.digest
+                self._start(own)
+
+        for study in YieldedScripts(self._setup.directory).studies():
+            own = OwnModel(self._setup.directory, study)
+            if self._child is None and not own.is_pending and self._is_due(own):
+                self._start(own)
+
+    def _start(self, own: OwnModel) -> None:
+        pid = fork_child()
+        if not pid:
+            self._serve(own)
+        self._child = pid, own.study.digest
 
     def _report_interruptions(self, now: Monotonic) -> None:
         for own in find_interrupted(self._setup.directory):
@@ -103,13 +112,20 @@ class PersonalProcess:
         with Site(self._setup.socket, REQUEST_TIMEOUT_S) as site:
             state = fetch_study_state(site, self._approvals, own.study)
             if state is LocalStudyState.REFUSED and _has_finished(site, own):  # until then, it can be approved again
-                own.end_without_approval()
+                self._end_without_approval(site, own)
             if state is not LocalStudyState.FINISHED:
                 return False
-            if is_outside_hours(site):
+            if own.is_pending and is_outside_hours(site):
                 report_script(site, own.study, "running", WAITS_FOR_HOURS)
                 return False
         return True
+
+    def _end_without_approval(self, site: Site, own: OwnModel) -> None:
+        YieldedScripts(self._setup.directory).discard(own.study)
+        if own.is_pending:
+            own.end_without_approval()
+        else:
+            report_script(site, own.study, "failed", "has not run to its end, because this site has refused the study")
 
     def _serve(self, own: OwnModel) -> NoReturn:
         setup = self._setup

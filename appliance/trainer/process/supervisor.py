@@ -17,7 +17,7 @@ import select
 import signal
 import socket
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from appliance.common.clock import system_clock
@@ -68,8 +68,10 @@ class Supervised(Protocol):
 class Supervisor:
     """Keeps a process running for each task, until SIGTERM or Ctrl-C."""
 
-    def __init__(self, tasks: Sequence[Supervised]) -> None:
+    def __init__(self, tasks: Sequence[Supervised], wakeups: Sequence[Callable[[], socket.socket | None]] = ()) -> None:
+        """Each of ``wakeups`` may return a socket. The tasks are polled as soon as it is readable."""
         self._tasks = tasks
+        self._wakeups = wakeups
         self._notifier = Notifier()
         self._stopping = False
 
@@ -99,11 +101,12 @@ class Supervisor:
         self._wakeup_socket.close()
 
     def _wait(self) -> None:
-        """Wait for a signal or the next poll."""
+        """Wait for a signal, a readable socket or the next poll."""
         wait_s = min(POLL_INTERVAL_S, self._notifier.watchdog_interval_s or POLL_INTERVAL_S)
-        readable, _, _ = select.select([self._wakeup_socket], [], [], wait_s)
+        sockets = [each for find_socket in self._wakeups if (each := find_socket())]
+        readable, _, _ = select.select([self._wakeup_socket, *sockets], [], [], wait_s)
         received = b""
-        if readable:
+        if self._wakeup_socket in readable:
             received = self._wakeup_socket.recv(4096)  # each byte is the number of a signal
 
         self._notifier.ping_watchdog()
@@ -261,6 +264,8 @@ class SupervisedProcess:
             self._backoff.reset()  # the node decides when to retry failed work
         self._backoff.record_attempt(now)
         log.warning("the task process exited: %s; restarting it in %g s", reason, self._backoff.next_at - now)
+        if self._setup.is_auxiliary and work_number is None:  # the site can still train
+            return
 
         try:
             with Site(self._setup.socket, REPORT_TIMEOUT_S) as site:

@@ -15,6 +15,7 @@ from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.own_model import pending_path
 from appliance.site.work_orders import IdlePolicy, WorkOrder
+from appliance.site.yielding import yielded_path
 from appliance.system.checksummed import Absent
 from appliance.system.files import remove_durably, state_errors
 from appliance.system.own_files import find_own_files
@@ -133,8 +134,8 @@ class CheckpointPruner:
                 missing_since[path] = self._missing_since.get(path, now)
                 has_ended = now >= missing_since[path] + self._grace_s
             else:
-                has_personal_epochs = pending_path(path, name).exists()
-                is_done = info.studies[name] == "finished" and not has_personal_epochs
+                script_continues = pending_path(path, name).exists() or yielded_path(path, name).exists()
+                is_done = info.studies[name] == "finished" and not script_continues
                 has_ended = name in info.refused or is_done
             if has_ended:
                 _remove(path)

@@ -64,6 +64,11 @@ def own_model_path(scratch: Path) -> Path:
     return scratch / "own.safetensors"
 
 
+def restartable_marker(scratch: Path) -> Path:
+    """Return a file that a script creates if a restart between rounds loses nothing."""
+    return scratch / "restartable"
+
+
 def wait_marker(scratch: Path) -> Path:
     """Return a file that exists while this package's own code waits on purpose, in a program's process."""
     return scratch / "waits"

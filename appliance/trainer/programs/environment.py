@@ -17,6 +17,7 @@ from appliance.site.devices import DEVICE_VARIABLE
 from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import OWN_MODEL_VARIABLE
+from appliance.site.yielding import RESTARTABLE_VARIABLE
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 from appliance.trainer.confinement.working_directory import enter_substitute, find_closed_entries
@@ -91,8 +92,9 @@ def program_environment(study: Study, site: "SiteSettings", code: Path, scratch:
         CHECKPOINTS_VARIABLE: str(site.checkpoints or ""),
     }
 
-    if site.checkpoints:  # only a trainer stores the model
+    if site.checkpoints:  # only a trainer stores the model, and restarts a script
         environment[OWN_MODEL_VARIABLE] = str(bootstrap.own_model_path(scratch).absolute())
+        environment[RESTARTABLE_VARIABLE] = str(bootstrap.restartable_marker(scratch).absolute())
     if site.data.path:
         environment["P2PFL_DATA"] = str(site.data.path.absolute())
     if site.machine.device == "cpu":

@@ -26,6 +26,7 @@ from appliance.trainer.loading.workspace import (
 from appliance.trainer.personalization.store import LocalModelStore
 from appliance.trainer.programs.bootstrap import own_model_path
 from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.yielded_scripts import YieldedScripts
 
 STATE_LOST = "can't do its personal epochs, because a restore has removed their state, which backups lack"
 NOT_APPROVED = "has not finished its personal epochs, because this site has refused the study or no longer approves it"
@@ -57,12 +58,18 @@ class OwnModel:
         self._store = LocalModelStore(trainer_dir)
         self._workspace = workspace_path(trainer_dir, study)
         self._pending = pending_path(kept_state_path(trainer_dir, study), study.name)
+        self._yielded = YieldedScripts(trainer_dir)
         self._unfinished = self._workspace / _UNFINISHED_FILE
 
     @property
     def is_pending(self) -> bool:
         """Whether the script has personal epochs that are not done. They may be yet to begin."""
         return self._pending.exists()
+
+    @property
+    def has_yielded(self) -> bool:
+        """Whether the script has yielded to another study, and has had no work since."""
+        return self.study in self._yielded
 
     def mark_unfinished(self) -> None:
         unfinished = _read_unfinished(self._unfinished)

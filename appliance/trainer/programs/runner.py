@@ -5,7 +5,6 @@ import fcntl
 import functools
 import logging
 import math
-import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -22,7 +21,6 @@ from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
-from appliance.site.connection import AUXILIARY_VARIABLE
 from appliance.site.data_check import POLL_INTERVAL_S as CHECK_INTERVAL_S
 from appliance.site.work_orders import SiteInfo, WorkOrder
 from appliance.task_types.registry import task_type
@@ -33,6 +31,7 @@ from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.process.dataset_watch import DatasetWatch, UnfinishedExportError
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer.programs.bootstrap import restartable_marker
 from appliance.trainer.programs.charged_failures import ChargedFailures
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.echo import LineEcho, RawEcho
@@ -56,6 +55,7 @@ from appliance.trainer.programs.script_end import (
 )
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
+from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from appliance.trainer.units.server import ScriptLedger
 
 POLL_INTERVAL_S = 0.25
@@ -63,10 +63,12 @@ EXIT_GRACE_S = 10.0
 """The time for a program to exit by itself once its study is no longer open. A finished study's script gets more."""
 SWITCH_GRACE_S = 2.0
 """The time for a program to exit by itself once another study has work. The node may not have said yet that the
-program's study has finished."""
+program's study has finished. A restartable script gets it only after its final evaluation."""
 HAND_OVER_DELAY_S = 3.0
 """The time for a finished study's script to exit, before another process takes over the site's work."""
 _ENDED_EARLY = "was ended while the study had no work for it, so any code after its loop has not run to its end"
+_YIELDED = "starts again for the code after its loop"
+"""The status shows this only once the study has finished."""
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +77,7 @@ class _Outcome(Enum):
     """Why the wait for a program that still runs has ended."""
 
     UNNEEDED = auto()
+    YIELDED = auto()
     OUTLASTS_STUDY = auto()
     HUNG = auto()
     DATA_CHANGED = auto()
@@ -88,7 +91,7 @@ class ProgramRunner:
         settings_for: returns this site's settings for a study. Raises OperatorError if they exclude it.
         directory: the trainer's state directory.
         hand_over: makes another process do the site's work. This one must exit once ``run`` has returned.
-        output_label: see ``ProcessSetup``.
+        output_label, is_auxiliary: see ``ProcessSetup``.
     """
 
     approvals: TrainerApprovals
@@ -98,13 +101,20 @@ class ProgramRunner:
     directory: Path
     hand_over: Callable[[], None]
     output_label: str = ""
+    is_auxiliary: bool = False
 
     def __post_init__(self) -> None:
+        self._yielded = YieldedScripts(self.directory)
         self._retried_work: int | None = None
         self._reloaded_study: Digest | None = None
         """The study whose latest run has ended because its data changed."""
         self._repeated_changes = defaultdict[Digest, RepeatedChanges](RepeatedChanges)
-        self._charged_failures = ChargedFailures()
+        self._charged_failures = ChargedFailures(self.directory)
+
+    @property
+    def _workspace_lock(self) -> int:
+        """The main process must not start a study's script until the one for its initial model has ended."""
+        return fcntl.LOCK_EX if self.is_auxiliary else fcntl.LOCK_SH
 
     def prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
         """Return an approved study's program, which has not started. Raises OperatorError."""
@@ -134,7 +144,7 @@ class ProgramRunner:
         repeated = self._repeated_changes[study.digest]
         data = ProgramData(self.directory, order, watch, skipped=own_directories, repeated=repeated)
         self.approvals.admit_program_data(order, data.has_data_of)
-        self._charged_failures.on_data(study.digest, data.revision)
+        self._charged_failures.on_data(study.digest, order.started_at, data.revision)
         data.report(site)
         return data
 
@@ -151,14 +161,14 @@ class ProgramRunner:
                 program, bundle = self.prepare(site, study)
                 data.report_packages(site, program.package_versions)
             data.follow(program, claims=before_start.claims, is_restarted=self._reloaded_study == study.digest)
-            with self._running(program, own, fcntl.LOCK_SH), contextlib.ExitStack() as stack:
+            with self._running(program, own, self._workspace_lock), contextlib.ExitStack() as stack:
                 stack.callback(data.look)  # the next run could not tell which files this one has written
                 hangs = HangWatch(program, self.directory, before_start, system_clock())
                 status = self._wait(site, order, program, data, hangs)
                 self._reloaded_study = None
                 own.collect(program)
                 if isinstance(status, _Outcome):
-                    problem = self._end(site, program, own, hangs, status)
+                    problem = self._end(site, order, program, hangs, status)
                     return
 
                 failure = program.failure()
@@ -195,13 +205,16 @@ class ProgramRunner:
         report_code_failure(site, pending_work, bundle, failure)
         site.fail(_describe_failure(failure, study, workspace / LOG_FILE), pending_work)
 
-    def _end(self, site: Site, program: Program, own: OwnModel, hangs: HangWatch, outcome: _Outcome) -> str:
+    def _end(self, site: Site, order: WorkOrder, program: Program, hangs: HangWatch, outcome: _Outcome) -> str:
         """Deal with a program that gets no more work. Return its problem, or an empty string."""
         if outcome is _Outcome.UNNEEDED:
             return _ENDED_EARLY
+        if outcome is _Outcome.YIELDED:
+            self._yielded.add(order)
+            return _YIELDED
         if outcome is _Outcome.OUTLASTS_STUDY:
             self._hand_over(site, program)
-            return finish_script(site, program, self.approvals, own, hangs)
+            return finish_script(site, program, self.approvals, OwnModel(self.directory, order.study), hangs)
 
         # The node gives this process the same order again.
         if outcome is _Outcome.DATA_CHANGED:
@@ -210,11 +223,11 @@ class ProgramRunner:
         return ""
 
     def resume(self, own: OwnModel, *, is_last_attempt: bool) -> bool:
-        """Run the script of a finished study, for its personal epochs. Return whether it has failed."""
+        """Run a finished study's script, for its personal epochs or after a yield. Return whether it has failed."""
         study = own.study
         defer_termination()
         with Site(self.socket) as site:
-            report_script(site, study, "running", TRAINS_PERSONAL_EPOCHS)
+            report_script(site, study, "running", TRAINS_PERSONAL_EPOCHS if own.is_pending else "")
             try:
                 program, _ = self.prepare(site, study)
                 with self._running(program, own, fcntl.LOCK_EX):
@@ -223,8 +236,11 @@ class ProgramRunner:
             except NodeGoneError:
                 return False
             except OperatorError as error:
-                problem = f"can't continue its personal epochs: {add_remedy(error, study)}"
+                rest = "its personal epochs" if own.is_pending else "after its loop"
+                problem = f"can't continue {rest}: {add_remedy(error, study)}"
 
+            if problem != STOPPED:  # a script that has failed would not start again without a yield either
+                self._yielded.discard(study)
             has_failed = own.is_pending and problem not in (STOPPED, WAITS_FOR_HOURS)
             self._report_end(site, own, problem, gives_up=has_failed and is_last_attempt)
         return has_failed
@@ -232,7 +248,7 @@ class ProgramRunner:
     def _find_ledger(self, study: Study) -> ScriptLedger:
         """Return what answers a private script's requests. The auxiliary process only creates initial models."""
         account = ScriptAccount(self.directory / "privacy", study, self.read_datasets)
-        if os.environ.get(AUXILIARY_VARIABLE):
+        if self.is_auxiliary:
             return ScriptLedger(count=account.count, begin=None)
         return ScriptLedger(count=account.count, begin=self._charged_failures.limit(study.digest, account.begin))
 
@@ -255,6 +271,11 @@ class ProgramRunner:
     def _report_end(self, site: Site, own: OwnModel, problem: str, *, gives_up: bool = False) -> None:
         study = own.study
         log_hint = f"its output is in {workspace_path(self.directory, study) / LOG_FILE}"
+        if problem == _YIELDED:
+            log.info("study %s: its script has yielded to another study, and continues from its state", study.name)
+            report_script(site, study, "yielded", problem)
+            return
+
         if problem == _ENDED_EARLY:  # it starts again for the next work
             log.info("study %s: its program was ended, because it has no work", study.name)
         elif problem:
@@ -302,39 +323,72 @@ class ProgramRunner:
             if is_script:
                 OwnModel(self.directory, study).collect(program)
                 report_script(site, study, "running")
-            with contextlib.suppress(NodeGoneError):
+            with contextlib.suppress(NodeGoneError, RoundOverError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
                 data.on_site_info(info)
-                awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
-                if awaits_initial_model:
-                    try:
-                        preparation.check(info.advances, system_clock())
-                    except OperatorError as error:
-                        program.kill()
-                        log_path = workspace_path(self.directory, study) / LOG_FILE
-                        raise OperatorError(f"{error}; its output is in {log_path}") from None
-
-                state = fetch_study_state(site, self.approvals, study)
-                is_open = state is LocalStudyState.ACTIVE
+                self._check_preparation(order, program, preparation, info)
                 has_work = info.work_study == study.digest
                 if has_work and hangs.must_restart(site, info, system_clock()):
                     return _Outcome.HUNG
+                if has_work and hangs.is_hung and _is_paused(info, study):
+                    site.ask("POST", f"/v1/work/{info.work}/pause")  # the pause would wait for this work without end
 
-                is_between_rounds = is_open and info.work is None
-                if is_between_rounds and (self._has_new_environment(program) or self.sees_new_dataset(program)):
-                    return _Outcome.UNNEEDED  # the next work order starts the program with the new settings
+                state = fetch_study_state(site, self.approvals, study)
+                is_between_rounds = state is LocalStudyState.ACTIVE and info.work is None
                 if has_work or is_between_rounds:
                     unneeded_since = math.inf
                 else:
                     unneeded_since = min(unneeded_since, system_clock())
 
-                unneeded_s = system_clock() - unneeded_since
-                if is_script and state is LocalStudyState.FINISHED and unneeded_s > HAND_OVER_DELAY_S:
-                    return _Outcome.OUTLASTS_STUDY
-                grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
-                is_paused_while_hung = hangs.is_hung and state is LocalStudyState.INACTIVE
-                if state is LocalStudyState.REFUSED or is_paused_while_hung or unneeded_s > grace_s:
-                    return _Outcome.UNNEEDED
+                if outcome := self._decide_on_end(program, info, state, hangs, system_clock() - unneeded_since):
+                    return outcome
+
+    def _check_preparation(self, order: WorkOrder, program: Program, watch: PreparationWatch, info: SiteInfo) -> None:
+        """Kill a program that takes too long for its initial model, and raise OperatorError."""
+        if order.kind != INITIAL_MODEL or info.work != order.number:
+            return
+        try:
+            watch.check(info.advances, system_clock())
+        except OperatorError as error:
+            program.kill()
+            log_path = workspace_path(self.directory, order.study) / LOG_FILE
+            raise OperatorError(f"{error}; its output is in {log_path}") from None
+
+    def _decide_on_end(
+        self, program: Program, info: SiteInfo, state: LocalStudyState, hangs: HangWatch, unneeded_s: float
+    ) -> _Outcome | None:
+        """Return why a program gets no more work; None if it continues."""
+        has_work = info.work_study == program.study.digest
+        if self.is_auxiliary and not has_work:
+            return _Outcome.UNNEEDED
+
+        is_open = state is LocalStudyState.ACTIVE
+        is_between_rounds = is_open and info.work is None
+        if is_between_rounds and (self._has_new_environment(program) or self.sees_new_dataset(program)):
+            return _Outcome.UNNEEDED  # the next work order starts the program with the new settings
+
+        is_displaced = info.work is not None and not has_work
+        may_hand_over = is_displaced or unneeded_s > HAND_OVER_DELAY_S
+        if _is_script(program.study) and state is LocalStudyState.FINISHED and may_hand_over:
+            return _Outcome.OUTLASTS_STUDY
+        if is_displaced and self._must_yield(program, info, state, unneeded_s):
+            return _Outcome.YIELDED
+
+        grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
+        is_paused_while_hung = hangs.is_hung and state is LocalStudyState.INACTIVE
+        if state is LocalStudyState.REFUSED or is_paused_while_hung or unneeded_s > grace_s:
+            return _Outcome.UNNEEDED
+        return None
+
+    def _must_yield(self, program: Program, info: SiteInfo, state: LocalStudyState, unneeded_s: float) -> bool:
+        """Return whether to end a script now for another study's work, and to start it again later."""
+        is_restartable = restartable_marker(program.scratch).exists() or program.study in self._yielded
+        if not is_restartable or state not in (LocalStudyState.ACTIVE, LocalStudyState.INACTIVE):
+            return False
+
+        # A script whose study finishes in a moment saves a restart by waiting.
+        is_finishing = info.latest_advance is not None and info.latest_advance.is_final_evaluation
+        return not is_finishing or unneeded_s > SWITCH_GRACE_S
 
     def _find_settings(self, program: Program) -> SiteSettings | None:
         try:
@@ -378,6 +432,11 @@ def _wait_for_exit_or_request(program: Program, data: ProgramData) -> int | None
         status = program.wait(CHECK_INTERVAL_S)
         if status is not None or data.is_check_requested or system_clock() >= deadline:
             return status
+
+
+def _is_paused(info: SiteInfo, study: Study) -> bool:
+    states = info.studies or {}
+    return states.get(study.name) == "paused"
 
 
 def _describe_failure(failure: Failure, study: Study, log_path: Path) -> OperatorError:

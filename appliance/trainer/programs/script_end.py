@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import ScriptReport, ScriptState
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
-from appliance.trainer.programs.hangs import HangWatch
+from appliance.trainer.programs.hangs import MAX_START_UP_S, HangWatch
 from appliance.trainer.programs.own_model import OwnModel
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
@@ -52,6 +52,7 @@ def finish_script(site: Site, program: Program, approvals: TrainerApprovals, own
     limit_s = max(study.rounds.deadline_s, MIN_LIMIT_S)
     log.info("study %s has finished; the code after its script's loop may run for %g s", study.name, limit_s)
     deadline = system_clock() + limit_s
+    start_up_deadline = system_clock() + MAX_START_UP_S
     while True:
         status = program.wait(_POLL_INTERVAL_S)
         own.collect(program)
@@ -80,6 +81,8 @@ def finish_script(site: Site, program: Program, approvals: TrainerApprovals, own
                 return "hung in its personal epochs, and was killed"
             deadline = system_clock() + limit_s
             activity = _describe_personal_epochs(own, hangs)
+        elif own.has_yielded and system_clock() < start_up_deadline:  # it has yet to reach the end of its loop
+            deadline = system_clock() + limit_s
         if system_clock() > deadline:
             return f"was killed {limit_s:g} s after the study's end; to give it more time, raise rounds.deadline_s"
         report_script(site, study, "running", activity)

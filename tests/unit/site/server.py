@@ -84,3 +84,9 @@ class Node:
             return self.queue.status()
 
         return asyncio.run_coroutine_threadsafe(read_status(), self._loop).result(10)
+
+    def serves(self, study: str) -> bool:
+        async def read() -> bool:
+            return self.queue.serves(study)
+
+        return asyncio.run_coroutine_threadsafe(read(), self._loop).result(10)

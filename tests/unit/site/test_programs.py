@@ -141,22 +141,18 @@ def test_site_is_absent_only_from_a_study_that_no_program_serves(node, program, 
     other = program("other")
     clock.now += IDLE_TRAINER_TIMEOUT_S
     other()
-    node.queue.round_study = "s"
-    assert (node.trainer_status().absence, node.trainer_status().unserved_study) == ("trainer", "s")
-    node.queue.round_study = "other"
     assert node.trainer_status().absence is None
-    node.queue.round_study = "s"
+    assert (node.serves("s"), node.serves("other")) == (False, True)
     program("s")()
-    assert node.trainer_status().absence is None
+    assert node.serves("s")
 
 
 def test_polls_for_another_study_do_not_shorten_a_busy_programs_timeout(node, program, clock):
-    node.queue.round_study = "s"
     node.assign(order(node))
     program("s")()
     clock.now += BUSY_TRAINER_TIMEOUT_S - 1
     program("other")()
-    assert node.trainer_status().absence is None
+    assert node.serves("s")
 
 
 def test_queued_job_is_awaited_and_named_until_it_takes_the_work(node, clock):
@@ -177,22 +173,19 @@ def test_queued_job_is_awaited_and_named_until_it_takes_the_work(node, clock):
 
 @pytest.mark.parametrize("end", ["timeout", "withdrawal", "other study"])
 def test_wait_for_a_queued_job_ends(node, clock, end):
-    node.queue.round_study = "s"
     with Site(node.socket) as site:
         site.expect_job(3600, study="s")
         clock.now += 3600 if end == "timeout" else 60
         if end == "withdrawal":
             site.expect_job(0, study="s")
-        if end == "other study":
-            node.queue.round_study = "other"
-    assert node.trainer_status().absence == "trainer"
+    assert not node.serves("other" if end == "other study" else "s")
 
 
 def test_initial_model_waits_for_a_queued_job_beside_another_studys_program(node, program, clock):
     with Site(node.socket) as site:
         site.expect_job(3600, study="s")
     first = node.assign(order(node, "first"))
-    until(lambda: node.queue.current is first, "the work is queued")
+    until(lambda: first in node.queue.unfinished, "the work is queued")
     clock.now += OTHER_STUDY_TIMEOUT_S + 1
     assert (program("other")(), first.is_done) == (None, False)
 

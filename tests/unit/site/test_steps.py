@@ -85,7 +85,7 @@ def test_steps_of_interrupted_work_advance_its_repetition(node, loop):
     next(loop)
     node.cancel(interrupted, "pause")
     repeated = node.assign(replace(interrupted.order))
-    until(lambda: node.queue.current is repeated, "the new work")
+    until(lambda: repeated in node.queue.unfinished, "the new work")
     step(1, repeated)
     assert repeated.advances
 
@@ -94,8 +94,8 @@ def test_steps_of_a_late_round_are_no_progress_of_the_next(node, loop):
     late = node.assign(order(node))
     next(loop)
     node.cancel(late, "stop")
-    following = node.assign(replace(late.order, round=late.order.round + 1))
-    until(lambda: node.queue.current is following, "the new work")
+    following = node.assign(replace(late.order, round=2, study_round=late.order.study_round + 1))
+    until(lambda: following in node.queue.unfinished, "the new work")
     step(1)
     until(lambda: following.advances, "the advance", within_s=5)
     assert following.steps is None

@@ -245,7 +245,7 @@ def test_silent_trainer_is_not_missing_while_a_study_waits_for_it(node, site, cl
     work = next(site.work())
     cancel(node, training)
     first = node.assign(order(node, "first"))
-    until(lambda: node.queue.current is first, "the work is queued")
+    until(lambda: first in node.queue.unfinished, "the work is queued")
     clock.now += 200
     assert node.trainer_status().absence is None
     clock.now += work_queue.OTHER_WORK_TIMEOUT_S
@@ -270,7 +270,7 @@ def test_program_fails_the_work_of_an_analysis_and_goes_on(node, site, loop, kin
 
 def test_analysis_does_not_wait_for_a_program_of_another_study(node, site, clock):
     analysis = node.assign(replace(order(node, "analyze"), study=ANALYSIS))
-    until(lambda: node.queue.current is analysis, "the work is queued")
+    until(lambda: analysis in node.queue.unfinished, "the work is queued")
     clock.now += work_queue.OTHER_STUDY_TIMEOUT_S + 1
     assert site.ask("GET", "/v1/work?study=digits") == b""
     with pytest.raises(OperatorError, match="p2pfl-node trainer"):
@@ -279,7 +279,7 @@ def test_analysis_does_not_wait_for_a_program_of_another_study(node, site, clock
 
 def test_study_does_not_wait_for_a_program_of_another_study(node, site, clock):
     first = node.assign(order(node, "first"))
-    until(lambda: node.queue.current is first, "the work is queued")
+    until(lambda: first in node.queue.unfinished, "the work is queued")
     clock.now += work_queue.OTHER_STUDY_TIMEOUT_S + 1
     assert site.ask("GET", "/v1/work?study=digits") == b""
     with pytest.raises(OperatorError, match="digits"):

@@ -114,7 +114,7 @@ def test_background_training_does_not_run_unless_allowed_and_idle(process: FakeT
         process.approvals.remove(STUDY)
     if obstacle == "initial model":  # no study is training yet, but a user is waiting for one to start
         process.node.assign(WorkOrder("first", 0, None, Study("other")))
-        until(lambda: process.node.queue.current, "the order is enqueued")
+        until(lambda: process.node.queue.unfinished, "the order is enqueued")
     process.node.set_idle_policy(
         studies=None if obstacle == "unknown" else {STUDY.name: STUDY.digest},
         may_train=obstacle != "hours",
