@@ -108,7 +108,9 @@ STORED_PATHS = (
     _machine_state("state/lost+found", "the file system's own directory"),
     StoredPath("trainer/privacy", "the privacy ledgers", Merge()),
     StoredPath("trainer/analyses/*.json", "the rows of an analysis", Keep(rows_record_version)),
-    StoredPath("trainer/analyses/sketches/*/*", "a sketch of the rows that an analysis has summed, or its key", Keep()),
+    StoredPath(
+        "trainer/analyses/sketches/*/*", "an analysis's sketches, their key, and what was compared", Keep()
+    ),
     StoredPath("trainer/analyses/sent-results/*", "the rows behind each sent result", Merge(merge_sent_results)),
     StoredPath("trainer/analyses/variants/*/*", "a variant that has run, or its original's data", Keep()),
     StoredPath(
@@ -116,6 +118,7 @@ STORED_PATHS = (
     ),
     StoredPath("trainer/analyses/data-revisions/*+program", "a program's data changes", Keep(program_record_version)),
     StoredPath("trainer/analyses/data-revisions/*", "a dataset's revision", Keep(dataset_record_version)),
+    _machine_state("trainer/analyses/charged-failures", "a private script's failures after a charge"),
     StoredPath("trainer/trained-samples/*", "the rows that trained a study", Keep(sample_record_version)),
     StoredPath("trainer/local-layers/*", "a study's local layers", Replace()),
     StoredPath("trainer/programs/*", "a study's workspace", Replace()),

@@ -1,40 +1,65 @@
 """Keeps the automatic retries of a faulty private script from spending its whole budget."""
 
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.privacy_unit import PrivacyUnit
 from appliance.site.channel_messages import BeginRequest, Grant
+from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.system.files import prepare_directory, remove
 from appliance.trainer.units.server import Begin
 
 MAX_FAILURES = 2
+FAILURES_DIR = "analyses/charged-failures"
+_MAGIC = b"p2pfl-node charged failures 1\n"
+
+
+class _Record(Struct, frozen=True, forbid_unknown_fields=True):
+    """The failures of one start of a study, on one revision of its data."""
+
+    started_at: float = 0.0
+    revision: int = 0
+    failures: tuple[str, ...] = ()
+
+
+_decoder = msgspec.msgpack.Decoder(_Record)
 
 
 class ChargedFailures:
-    """Each study's failures after a charge, in this process. Only one script runs at a time."""
+    """Each study's failures after a charge. Only one script trains at a time. Methods raise StateError.
 
-    def __init__(self) -> None:
-        self._failures: dict[Digest, list[str]] = {}
-        self._revisions: dict[Digest, int] = {}
+    The failures are stored, because the task process ends whenever the site changes to another study.
+    """
+
+    def __init__(self, trainer_dir: Path) -> None:
+        self._directory = trainer_dir / FAILURES_DIR
+        self._empty_record = _Record()
         self._charged_study: Digest | None = None
 
-    def on_data(self, study: Digest, revision: int) -> None:
-        """Forget the failures on another revision of the data, which may have been corrected."""
-        if self._revisions.get(study) != revision:
-            self._failures.pop(study, None)
-        self._revisions[study] = revision
+    def on_data(self, study: Digest, started_at: float, revision: int) -> None:
+        """Forget the failures of an earlier start, and those on other data, which may have been corrected since."""
+        self._empty_record = _Record(started_at=started_at, revision=revision)
+        record = self._read(study)
+        if record.started_at != started_at or record.revision != revision:
+            remove(self._path(study))
 
     def limit(self, study: Digest, begin: Begin) -> Begin:
         """Return the ledger for one start of a script. It refuses to train after ``MAX_FAILURES``."""
         self._charged_study = None
-        failures = self._failures.setdefault(study, [])
+        failures = self._read(study).failures
 
         def begin_unless_failing(request: BeginRequest, units: int, unit: PrivacyUnit) -> Grant:
             if request.kind == TRAINING_ROUND and len(failures) >= MAX_FAILURES:
                 raise OperatorError(
                     f"the script has failed {len(failures)} times after its round was charged, so it is not tried "
-                    f"again, which would spend more budget. Correct the data, restart the trainer, or stop the study. "
-                    f"The last failure: {failures[-1]}"
+                    f"again, which would spend more budget. Correct the data, stop the study, or delete "
+                    f"{self._path(study)} to try again. The last failure: {failures[-1]}"
                 )
             grant = begin(request, units, unit)
             if grant.steps:
@@ -45,5 +70,16 @@ class ChargedFailures:
 
     def add(self, study: Digest, failure: str) -> None:
         """Count a script's own failure, if the ledger has been charged since its start."""
-        if self._charged_study == study:
-            self._failures[study].append(failure)
+        if self._charged_study != study:
+            return
+
+        record = self._read(study)
+        record = replace(record, failures=(*record.failures, failure))
+        prepare_directory(self._directory)
+        write_checksummed(self._path(study), _MAGIC, msgspec.msgpack.encode(record))
+
+    def _read(self, study: Digest) -> _Record:
+        return read_or_default(self._empty_record, self._path(study), _MAGIC, _decoder.decode)
+
+    def _path(self, study: Digest) -> Path:
+        return self._directory / study.removeprefix("sha256:")

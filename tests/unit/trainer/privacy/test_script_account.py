@@ -233,12 +233,12 @@ def test_child_with_another_file_under_the_descriptor_has_no_ledger(tmp_path, mo
             require_channel()
 
 
-def test_script_that_keeps_failing_is_charged_again_only_on_changed_data():
-    failures = ChargedFailures()
+def test_script_that_keeps_failing_is_charged_again_only_on_changed_data(tmp_path):
     request = BeginRequest(kind="train", round=1, recorded_studies=())
 
     def attempt(revision):
-        failures.on_data("study", revision)
+        failures = ChargedFailures(tmp_path)  # each attempt has a new task process
+        failures.on_data("study", 1.0, revision)
         begin = failures.limit("study", lambda *_: Grant(rows=9, steps=1, rate=1.0, noise=1.0, epsilon=1.0))
         begin(request, 9, "row")
         failures.add("study", "a column is missing")
