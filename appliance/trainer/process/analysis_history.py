@@ -1,7 +1,8 @@
 """A site's record of the rows that its analyses have summed. It outlasts the studies, and holds no row.
 
-    analyses/sketches/KEY_ID/key           the secret key of the sketches beside it
-    analyses/sketches/KEY_ID/START.sketch  the sets of one start of a study
+    analyses/sketches/KEY_ID/key             the secret key of the sketches beside it
+    analyses/sketches/KEY_ID/START.sketch    the sets of one start of a study
+    analyses/sketches/KEY_ID/START.compared  until then, the other starts that were recorded at its first check
 
 There is more than one key only if a backup was restored on a machine that had run an analysis.
 """
@@ -10,9 +11,10 @@ import dataclasses
 import functools
 import hashlib
 import hmac
+import itertools
 import logging
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -21,11 +23,13 @@ import numpy as np
 from msgspec import Meta, Struct
 
 from appliance.analysis.history import SALT_BYTES, SET_ID_BITS, EarlierRows, SummedRows
+from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.study import Study
 from appliance.system.checksummed import read_or_default, write_checksummed
-from appliance.system.files import prepare_directory
+from appliance.system.files import prepare_directory, remove
+from appliance.trainer.privacy.ledger_lock import lock_ledgers
 from appliance.trainer.tabular.analysis_rows import TableRows
 from appliance.trainer.tabular.row_sketches import Identity, RowSketcher, SetSketch
 from appliance.trainer.tabular.sketches import KEY_BYTES
@@ -33,6 +37,8 @@ from appliance.trainer.tabular.sketches import KEY_BYTES
 SKETCHES_DIR = "analyses/sketches"
 _KEY_FILE = "key"
 _SUFFIX = ".sketch"
+_COMPARED_SUFFIX = ".compared"
+_COMPARED_MAGIC = b"p2pfl-node compared analyses 1\n"
 _KEY_MAGIC = b"p2pfl-node sketch key 1\n"
 _MAGIC = b"p2pfl-node summed rows 1\n"
 
@@ -50,6 +56,10 @@ class _RecordedSet(Struct, frozen=True, forbid_unknown_fields=True, array_like=T
     own_hidden_persons: int
     sketch: SetSketch
 
+    def may_be_near(self, persons: int, families: Iterable[str]) -> bool:
+        """Return whether a set of this size at all sites, and with these families, must be compared with this one."""
+        return abs(self.persons - persons) < MIN_ROWS and not self.families.isdisjoint(families)
+
 
 class _Record(Struct, frozen=True, forbid_unknown_fields=True):
     """What one start of a study has summed, without the sets that an earlier record has.
@@ -66,6 +76,7 @@ class _Record(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 _decoder = msgspec.msgpack.Decoder(_Record)
+_starts_decoder = msgspec.msgpack.Decoder(list[str])
 
 
 class _KeyedRecord(NamedTuple):
@@ -91,19 +102,26 @@ class AnalysisHistory:
         self.has_reported = False
         self._read_permission = read_permission
         self._records: dict[Path, _KeyedRecord] = {}
+        self._compared: list[str] | None = None
+        """The starts that were recorded at this object's first check; None before it."""
         self._unsaved: _Record | None = None
         self._sketchers: dict[tuple[bytes, Identity], RowSketcher] = {}
 
     @property
     def has_records(self) -> bool:
         """See ``History``. Each check begins with this, so it also finds a study that has run in the meantime."""
+        self._read_records()
+        if self._compared is None:
+            self._compared = [path.stem for path in self._records]
+        return bool(self._records)
+
+    def _read_records(self) -> None:
         for key_directory, key in self._read_keys():
             for path in sorted(key_directory.glob(f"*{_SUFFIX}")):
                 if path.stem == self._start or path in self._records:
                     continue
                 if record := read_or_default(None, path, _MAGIC, _decoder.decode):
                     self._records[path] = _KeyedRecord(key=key, record=record)
-        return bool(self._records)
 
     @property
     def allows_difference(self) -> bool:
@@ -132,7 +150,7 @@ class AnalysisHistory:
         """See ``History``."""
         for key, record in self._records.values():
             for earlier in record.sets:
-                if abs(earlier.persons - persons) >= MIN_ROWS or earlier.families.isdisjoint(rows.families):
+                if not earlier.may_be_near(persons, rows.families):
                     continue
 
                 sketcher = self._sketcher(key, record.identity)
@@ -193,11 +211,51 @@ class AnalysisHistory:
         """Write the latest ``record`` durably. Call this before the next sum leaves, if the rows are unchanged.
 
         A restarted trainer replays the analysis on today's table, which must not replace the rows that were summed.
+
+        Raises:
+            OperatorError: the sum must not leave, because it may be near that of an analysis that the checks missed.
         """
-        if self._unsaved is not None:
-            key_directory, _ = self._own_key
-            write_checksummed(key_directory / f"{self._start}{_SUFFIX}", _MAGIC, msgspec.msgpack.encode(self._unsaved))
-            self._unsaved = None
+        if self._compared is None and self._unsaved is None:
+            return
+
+        key_directory, _ = self._own_key
+        path = key_directory / f"{self._start}{_SUFFIX}"
+        compared_path = path.with_suffix(_COMPARED_SUFFIX)
+        with lock_ledgers(self._directory):  # a cancelled sum may still run in the trainer's other process
+            if not path.exists():
+                compared = self._keep_compared(compared_path)
+                if self._unsaved is not None:
+                    self._require_compared(self._unsaved, compared)
+
+            if self._unsaved is not None:
+                write_checksummed(path, _MAGIC, msgspec.msgpack.encode(self._unsaved))
+                remove(compared_path)
+                self._unsaved = None
+
+    def _keep_compared(self, path: Path) -> list[str]:
+        """Return the starts that all checks have covered. They are stored, because a replay sees later ones too."""
+        compared = read_or_default(None, path, _COMPARED_MAGIC, _starts_decoder.decode)
+        if compared is None:
+            compared = self._compared or []
+            write_checksummed(path, _COMPARED_MAGIC, msgspec.msgpack.encode(compared))
+        return compared
+
+    def _require_compared(self, own: _Record, compared: Collection[str]) -> None:
+        """Raise OperatorError if an analysis that was recorded during the checks may be near this one.
+
+        Only the sizes at all sites decide, so the error reveals nothing about this site's persons.
+        """
+        self._read_records()
+        for path, (_, other) in self._records.items():
+            if path.stem in compared:
+                continue
+            pairs = itertools.product(other.sets, own.sets)
+            if any(earlier.may_be_near(rows.persons, rows.families) for earlier, rows in pairs):
+                raise OperatorError(
+                    f"the analysis {other.study} has summed similar rows since {self._name} began, so the two were not "
+                    "compared",
+                    remedy=f"delete the study {self._name}, and start it again",
+                )
 
     @property
     def _own_identity(self) -> Identity:

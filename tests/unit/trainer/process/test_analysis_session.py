@@ -1,5 +1,6 @@
 """An analysis at one site: what it refuses, and that its rows stay fixed."""
 
+import contextlib
 import sys
 
 import msgspec
@@ -90,6 +91,43 @@ def test_restart_at_any_sum_gives_the_same_result(site, sums):
     for _ in range(sums):
         site.add()
     site.restart()
+    assert site.finish() == {"a": [3], "b": [30]}
+
+
+def second_analysis(site, table):
+    """Return another study of the same site, on another table."""
+    other = Site(site.folder)
+    other.file = site.folder / "other.csv"
+    other.file.write_text(table)
+    other.study = msgspec.structs.replace(site.study, name="other")
+    other.transcript = Transcript(other.study.digest)
+    other.restart()
+    return other
+
+
+@pytest.mark.parametrize("order", ["abab", "abba", "baab", "aabb"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_one_of_two_near_analyses_sums_values_in_any_order(site, order, restarts):
+    other = second_analysis(site, TABLE + "3,30,z\n")
+
+    analyses = {"a": site, "b": other}
+    for name in order + "ab" * 8:
+        analysis = analyses[name]
+        if restarts:
+            analysis.restart()
+        if analysis.transcript.result is None:
+            with contextlib.suppress(OperatorError):
+                analysis.add()
+
+    results = [analysis.transcript.result or b"{}" for analysis in analyses.values()]
+    assert sum("sums" in decode_tables(result) for result in results) == 1
+
+
+def test_overlapping_analysis_of_far_more_rows_passes(site):
+    other = second_analysis(site, TABLE + "3,30,z\n" * 10)
+
+    site.add()
+    other.finish()
     assert site.finish() == {"a": [3], "b": [30]}
 
 
