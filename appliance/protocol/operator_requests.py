@@ -154,7 +154,8 @@ class ReportData(_Request, frozen=True, tag="ReportData"):
 
     Attributes:
         digest: the study's digest.
-        round: the round of that update. The report is valid in no other round.
+        round: the round in which the work on that update began. The report is valid until the study's next sum or
+            model. Before protocol 8, it was valid only in that round.
     """
 
     study: StudyName

@@ -215,7 +215,8 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
             study or an export. From protocol 3.
         has_roles: true, and otherwise unset, if the model describes which of its tensors are statistics.
         bundle: the digest of the archive with the study's code. Each reader verifies its files against ``task.bundle``.
-        has_own_loop: whether a plug-in overrides ``Task.fit``. Unset for other tasks, and before protocol 4.
+        has_own_loop: whether a restart between rounds may lose state: a plug-in overrides ``Task.fit`` (from protocol
+            4), or a bundled program has not declared that it keeps its state (from protocol 8). Otherwise unset.
         has_column_counts: true, and otherwise unset, if the statistics round adds up noisy counts instead of sums
             (``appliance.aggregation.column_counts``). From protocol 4.
     """

@@ -15,16 +15,14 @@ from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.updates import PendingUpdate, Residual, ResidualStore
 from appliance.protocol.messages import LeaderKeyAnnouncement
 from appliance.protocol.model_metadata import Encoding, ModelLayout
-from appliance.system.checksummed import Absent
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class _LastEncoding:
-    """The residual of the most recently encoded update, and the aggregator key that it was encoded for."""
+    """The residual of an update's latest encoding, and the aggregator key that it was encoded for."""
 
-    update_id: bytes
     study: StudyName
     key_id: bytes
     residual: Arrays
@@ -34,7 +32,7 @@ class _LastEncoding:
 class UpdateEncoder:
     """Encodes a node's updates and manages their residuals. Thread-safe.
 
-    The active residual changes only when a round that includes this node's update is committed. Until then, an update
+    A study's residual changes only when a round that includes this node's update is committed. Until then, an update
     encodes to the same values for every aggregator, even across crashes. A rejected or late update leaves the residual
     unchanged, and so does an update whose receipt never arrived.
 
@@ -45,7 +43,8 @@ class UpdateEncoder:
         self._models = models
         self._residuals = residuals
         self._lock = threading.Lock()
-        self._last: _LastEncoding | None = None
+        self._encodings: dict[bytes, _LastEncoding] = {}
+        """By update id."""
 
     def encode(self, update: PendingUpdate, encoding: Encoding, announcement: LeaderKeyAnnouncement) -> memoryview:
         """Encode an update for the aggregator that announced this key.
@@ -67,22 +66,16 @@ class UpdateEncoder:
                 weights, base, layout, encoding, residual=self._load_residual(update.study, layout)
             )
             if residual is not None:
-                self._last = _LastEncoding(
-                    update_id=update.update_id,
-                    study=update.study,
-                    key_id=announcement.key_id,
-                    residual=residual,
-                    layout=layout,
+                self._encodings[update.update_id] = _LastEncoding(
+                    study=update.study, key_id=announcement.key_id, residual=residual, layout=layout
                 )
         return memoryview(encoded)
 
     def stage_residual(self, update_id: bytes, key_id: bytes) -> None:
         """Store an accepted update's residual as tentative. ``commit_residual`` later activates or discards it."""
         with self._lock:
-            last = self._last
-            if last is None:
-                return
-            if last.update_id != update_id or last.key_id != key_id:
+            last = self._encodings.get(update_id)
+            if last is None or last.key_id != key_id:
                 return
 
             content = memoryview(serialize(last.residual, last.layout))
@@ -95,35 +88,30 @@ class UpdateEncoder:
     def commit_residual(self, update_id: bytes, key_id: bytes) -> None:
         """Handle a committed round: activate the staged residual if this update was accepted under ``key_id``."""
         with self._lock:
-            if self._last is not None and self._last.update_id == update_id:
-                self._last = None
+            self._encodings.pop(update_id, None)
             try:
-                problem = self._residuals.resolve_next(update_id, key_id)
+                self._residuals.resolve_next(update_id, key_id)
             except StateError as error:
                 log.warning("can't store the update's compression residual: %s", error)
-            else:
-                if problem is not None:
-                    log.warning("%s", problem.reason)
 
     def retain(self, studies: Collection[StudyName]) -> None:
-        """Remove the residuals that other studies have left for their next turn. Raises StateError."""
+        """Remove the residuals of all other studies. Raises StateError."""
         with self._lock:
+            self._encodings = {id_: last for id_, last in self._encodings.items() if last.study in studies}
             self._residuals.retain(studies)
 
     def _load_residual(self, study: StudyName, layout: ModelLayout) -> Arrays | None:
-        """Return the study's active residual; None if there is none, or it is unusable."""
+        """Return the study's residual; None if there is none, or it is unusable."""
         try:
-            stored = self._residuals.activate(study)
-            if isinstance(stored, Absent):
-                if stored.damaged:
-                    log.warning("%s", stored.reason)
+            stored = self._residuals.get(study)
+            if stored is None:
                 return None
 
             try:
                 return parse_update(stored.weights, layout)
             except RemoteError as error:
                 log.info("discarding the unusable compression residual: %s", error.reason)
-                self._residuals.clear()
+                self._residuals.clear(study)
         except StateError as error:
             log.warning("ignoring the compression residual: %s", error)
         return None

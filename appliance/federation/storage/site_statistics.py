@@ -1,6 +1,7 @@
 """Retains the statistics that this site has contributed, so that it can compare them with the totals."""
 
 import threading
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -16,7 +17,9 @@ class SiteStatistics(Struct, frozen=True, forbid_unknown_fields=True):
     """This site's encoded ``ColumnSums`` or ``Counts`` of one round.
 
     Attributes:
-        totals: for column sums, the exact statistics of all sites in that round, once they are known.
+        round: the round in which the work began. The study's next entry, which sums it, may have a higher one.
+        totals: for column sums, the exact statistics of all sites, once they are known. Until the study's next entry,
+            they may be another study's.
     """
 
     study: StudyName
@@ -45,11 +48,11 @@ class ColumnSumsStore:
         with self._lock:
             self._write(data, sums)
 
-    def add_totals(self, totals: ColumnTotals) -> None:
-        """Store the totals beside this site's sums of the same round, if it has any. Raises StateError like ``put``."""
+    def add_totals(self, totals: ColumnTotals, owners: Collection[SiteStatistics]) -> None:
+        """Store the totals beside the sums ``owners``, unless those were replaced. Raises StateError like ``put``."""
         with self._lock:
             for data, sums in self.latest.items():
-                if sums.round == totals.round and sums.totals != totals:
+                if sums in owners and sums.totals != totals:
                     self._write(data, replace(sums, totals=totals))
 
     def _write(self, data: DataName, sums: SiteStatistics) -> None:

@@ -2,7 +2,9 @@
 
 import itertools
 import logging
-from collections.abc import Collection, Iterable
+import threading
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
 import msgspec
@@ -34,7 +36,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         update_id: 16 random bytes, by which the aggregator recognizes a resent update and counts it only once.
-        study, round, base: the study, the round in which it was trained, and the model that training started from.
+        study, round, base: the study, the round in which its training began, and the model that training started from.
         samples: the number of training samples.
         counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
         epsilon: the privacy budget that the study has spent at this site.
@@ -72,6 +74,15 @@ class _WeightStore(ModelStore):
     Weights count only once a record in the same directory names them, and writing that record syncs the directory.
     """
 
+    def __init__(self, directory: Path, on_upload: Callable[[Digest], None]) -> None:
+        """``on_upload`` is called before the weights get their name."""
+        super().__init__(directory, keeps_copies=True)
+        self._on_upload = on_upload
+
+    def _cancel_deletion(self, digest: Digest) -> Path:
+        self._on_upload(digest)
+        return super()._cancel_deletion(digest)
+
     def _sync_directory(self) -> None:
         pass
 
@@ -79,26 +90,41 @@ class _WeightStore(ModelStore):
 class UpdateStore:
     """Durably stores at most one pending update for each study. The directory is created if missing. Raises StateError.
 
-    A record takes the first free name of ``update``, ``update.1`` and so on.
+    A record takes the first free name of ``update``, ``update.1`` and so on. Any thread may use the store.
 
     Attributes:
         weights: the store to which the trainer's weights are written, before ``save`` makes them a pending update.
+            Each upload stays until ``save``, ``discard_weights`` or ``abandon_uploads`` releases it.
     """
 
     _MAGIC = b"p2pfl-node kept update 2\n"
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self.weights: ModelStore = _WeightStore(directory, keeps_copies=True)
+        self._lock = threading.Lock()
+        self._uploads = Counter[Digest]()
+        self.weights: ModelStore = _WeightStore(directory, self._on_upload)
+
+    def _on_upload(self, digest: Digest) -> None:
+        with self._lock:
+            self._uploads[digest] += 1
+
+    def abandon_uploads(self, *, keep: Iterable[Digest]) -> None:
+        """Release all uploads except ``keep``, so that the next ``save`` removes them. No work may be in progress."""
+        with self._lock:
+            self._uploads = Counter(keep)
 
     def save(self, update: PendingUpdate, weights: Digest) -> None:
         """Replace its study's pending update, durably. The weights must already be stored; they are not read."""
-        records = self._read_records()
-        path = _find_path(records, update.study) or self._free_path(records)
-        without_weights = msgspec.structs.replace(update, weights=EMPTY_VIEW)
-        records[path] = _Record(update=without_weights, weights=weights)
-        write_checksummed(path, self._MAGIC, msgspec.msgpack.encode(records[path]))
-        self._remove_unused(self.weights.digests(), records)
+        with self._lock:
+            records = self._read_records()
+            path = _find_path(records, update.study) or self._free_path(records)
+            without_weights = msgspec.structs.replace(update, weights=EMPTY_VIEW)
+            records[path] = _Record(update=without_weights, weights=weights)
+            write_checksummed(path, self._MAGIC, msgspec.msgpack.encode(records[path]))
+
+            self._uploads -= Counter([weights])
+            self._remove_unused(self.weights.digests(), records)
 
     def _free_path(self, used: Collection[Path]) -> Path:
         numbered = (f"update.{number}" for number in itertools.count(1))
@@ -107,16 +133,17 @@ class UpdateStore:
 
     def load(self) -> list[PendingUpdate]:
         """Return all pending updates, without their weights. A damaged update is logged and left out."""
-        records = self._read_records()
-        updates = []
-        for path, record in records.items():
-            if path != _find_path(records, record.update.study):  # stored before a downgrade to release 0.5
-                remove_durably(path)
-            elif isinstance(weights := self._open_weights(path, record), Absent):
-                log.warning("%s", weights.reason)
-            else:
-                updates.append(msgspec.structs.replace(record.update, weights=EMPTY_VIEW))
-        return updates
+        with self._lock:
+            records = self._read_records()
+            updates = []
+            for path, record in records.items():
+                if path != _find_path(records, record.update.study):  # stored before a downgrade to release 0.5
+                    remove_durably(path)
+                elif isinstance(weights := self._open_weights(path, record), Absent):
+                    log.warning("%s", weights.reason)
+                else:
+                    updates.append(msgspec.structs.replace(record.update, weights=EMPTY_VIEW))
+            return updates
 
     def get(self, study: StudyName) -> PendingUpdate | Absent:
         """Return a study's pending update, with memory-mapped weights."""
@@ -129,15 +156,16 @@ class UpdateStore:
 
     def open(self, study: StudyName) -> tuple[PendingUpdate, FileBuffer] | Absent:
         """Return a study's pending update without its weights, and their file."""
-        records = self._read_records()
-        path = _find_path(records, study)
-        if path is None:
-            return Absent("there is no pending update")
+        with self._lock:
+            records = self._read_records()
+            path = _find_path(records, study)
+            if path is None:
+                return Absent("there is no pending update")
 
-        weights = self._open_weights(path, records[path])
-        if isinstance(weights, Absent):
-            return weights
-        return records[path].update, weights
+            weights = self._open_weights(path, records[path])
+            if isinstance(weights, Absent):
+                return weights
+            return records[path].update, weights
 
     def _open_weights(self, path: Path, record: _Record) -> FileBuffer | Absent:
         weights = self.weights.open(record.weights)
@@ -159,38 +187,41 @@ class UpdateStore:
                 records[path] = record
 
         if has_unreadable:
-            for digest in _unused(self.weights.digests(), records):
+            for digest in self._unused(self.weights.digests(), records):
                 quarantine(self.weights.path(digest))
         return records
 
-    def discard(self, update_id: bytes, *, keep: Digest = "") -> None:
-        """Remove a pending update durably, unless another update has replaced it. The weights ``keep`` stay."""
-        records = self._read_records()
-        for path, record in list(records.items()):
-            if record.update.update_id == update_id:
-                remove(path)
-                del records[path]
-                self._remove_unused({record.weights} - {keep}, records)
-                fsync_directory(self._directory)
+    def discard(self, update_id: bytes) -> None:
+        """Remove a pending update durably, unless another update has replaced it."""
+        with self._lock:
+            records = self._read_records()
+            for path, record in list(records.items()):
+                if record.update.update_id == update_id:
+                    remove(path)
+                    del records[path]
+                    self._remove_unused({record.weights}, records)
+                    fsync_directory(self._directory)
 
     def discard_weights(self, digest: Digest) -> None:
-        """Delete weights that the trainer has written, unless a pending update has weights with the same digest.
+        """Delete uploaded weights, unless a pending update or another upload has the same digest.
 
         That happens with empty weights, which all have one digest.
         """
-        self._remove_unused({digest}, self._read_records())
+        with self._lock:
+            self._uploads -= Counter([digest])
+            self._remove_unused({digest}, self._read_records())
 
     def _remove_unused(self, digests: Iterable[Digest], records: dict[Path, _Record]) -> None:
-        self.weights.mark_for_deletion(_unused(digests, records))
+        self.weights.mark_for_deletion(self._unused(digests, records))
         self.weights.delete_marked()
+
+    def _unused(self, digests: Iterable[Digest], records: dict[Path, _Record]) -> set[Digest]:
+        saved = {record.weights for record in records.values()}
+        return set(digests).difference(saved, self._uploads)
 
 
 def _find_path(records: dict[Path, _Record], study: StudyName) -> Path | None:
     return next((path for path, record in records.items() if record.update.study == study), None)
-
-
-def _unused(digests: Iterable[Digest], records: dict[Path, _Record]) -> set[Digest]:
-    return set(digests) - {record.weights for record in records.values()}
 
 
 class Residual(Struct, frozen=True, forbid_unknown_fields=True):
@@ -212,74 +243,71 @@ _residual_decoder = msgspec.msgpack.Decoder(Residual)
 
 
 class ResidualStore:
-    """Durably stores the residual of the last aggregated update, and the tentative residual of the next update.
+    """Durably stores each study's residual of its last aggregated update, and the tentative one of its next update.
 
-    The files share the directory of an ``UpdateStore``, which is created if missing. The residuals of the studies
-    that wait for their turn are in ``residual-STUDY``. Raises StateError.
+    The files ``STUDY.residual`` and ``STUDY.residual-next`` share the directory of an ``UpdateStore``, which is created
+    if missing. An unreadable file is logged and quarantined. Raises StateError.
     """
 
     _MAGIC = b"p2pfl-node residual 1\n"
+    _ALL_FILES = r".+\.residual(-next)?"
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / "residual"
-        self._next = directory / "residual.next"
+        self._directory = directory
         prepare_directory(directory)
-        for path in (self._path, self._next):  # quarantine unreadable files before they are overwritten
-            read_or_default(None, path, self._MAGIC, _residual_decoder.decode)
+        for path in find_own_files(directory, self._ALL_FILES):  # quarantine unreadable files before any is overwritten
+            self._read(path)
+        self._rename_earlier_files()
 
-    def get(self) -> Residual | Absent:
-        """Return the residual of the last aggregated update. An unreadable residual is quarantined."""
-        residual = read_checksummed(self._path, self._MAGIC, _residual_decoder.decode)
-        if residual is None:
-            return Absent("no residual is stored")
-        return residual
+    def _rename_earlier_files(self) -> None:
+        """Adopt ``residual``, ``residual.next`` and ``residual-STUDY``, as releases up to 0.8 have named them."""
+        paths = find_own_files(self._directory, r"residual(\.next|-(?!.*\.unreadable).+)?")
+        for path in sorted(paths, reverse=True):  # ``residual`` is the newest, so it comes last
+            residual = self._read(path)
+            if residual is None:
+                continue
+            if path.name == "residual.next":
+                replace_durably(path, self._next_path(residual.study))
+            elif path.name in ("residual", f"residual-{residual.study}"):
+                replace_durably(path, self._path(residual.study))
 
-    def activate(self, study: StudyName) -> Residual | Absent:
-        """Make a study's residual the one that ``get`` returns and ``resolve_next`` replaces, and return it."""
-        active = self.get()
-        if isinstance(active, Residual):
-            if active.study == study:
-                return active
-            replace_durably(self._path, self._waiting_path(active.study))
-        elif active.damaged:
-            log.warning("%s", active.reason)
-
-        if self._waiting_path(study).exists():
-            replace_durably(self._waiting_path(study), self._path)
-        return self.get()
-
-    def retain(self, studies: Collection[StudyName]) -> None:
-        """Remove the waiting residuals of all other studies."""
-        retained = {self._waiting_path(study) for study in studies}
-        for path in find_own_files(self._path.parent, "residual-.+"):
-            if path not in retained:
-                remove(path)
-
-    def _waiting_path(self, study: StudyName) -> Path:
-        return self._path.with_name(f"residual-{study}")
+    def get(self, study: StudyName) -> Residual | None:
+        """Return the residual of a study's last aggregated update; None if there is no readable one."""
+        return self._read(self._path(study))
 
     def put_next(self, residual: Residual) -> None:
-        """Replace the tentative residual, durably. ``resolve_next`` later promotes or discards it."""
-        write_checksummed(self._next, self._MAGIC, *encode_parts(residual))
+        """Replace a study's tentative residual, durably. ``resolve_next`` later promotes or discards it."""
+        write_checksummed(self._next_path(residual.study), self._MAGIC, *encode_parts(residual))
 
-    def resolve_next(self, update_id: bytes, key_id: bytes) -> Absent | None:
-        """Promote the tentative residual if its update was accepted under the key of the round just committed.
+    def resolve_next(self, update_id: bytes, key_id: bytes) -> None:
+        """Promote an update's tentative residual if the update was accepted under the key of the round just committed.
 
-        Otherwise discard it: the update was not aggregated, or its outcome is unknown. Idempotent. Returns the reason
-        if the tentative residual was unreadable.
+        Otherwise discard it: the update was not aggregated, or its outcome is unknown. Idempotent.
         """
-        tentative = read_checksummed(self._next, self._MAGIC, _residual_decoder.decode)
-        if tentative is None or isinstance(tentative, Absent):
-            return tentative
+        for path in find_own_files(self._directory, r".+\.residual-next"):
+            tentative = self._read(path)
+            if tentative is None or tentative.update_id != update_id:
+                continue
+            if tentative.key_id == key_id:
+                replace_durably(path, self._path(tentative.study))
+            else:
+                remove_durably(path)
 
-        if tentative.update_id != update_id:  # it may be that of another study, whose round is open
-            return None
-        if tentative.key_id == key_id:
-            replace_durably(self._next, self._path)
-        else:
-            remove_durably(self._next)
-        return None
-
-    def clear(self) -> None:
+    def clear(self, study: StudyName) -> None:
         """Remove the residual that ``get`` returns, if any, durably."""
-        remove_durably(self._path)
+        remove_durably(self._path(study))
+
+    def retain(self, studies: Collection[StudyName]) -> None:
+        """Remove the residuals of all other studies."""
+        for path in find_own_files(self._directory, self._ALL_FILES):
+            if path.stem not in studies and self._read(path) is not None:
+                remove(path)
+
+    def _read(self, path: Path) -> Residual | None:
+        return read_or_default(None, path, self._MAGIC, _residual_decoder.decode)
+
+    def _path(self, study: StudyName) -> Path:
+        return self._directory / f"{study}.residual"
+
+    def _next_path(self, study: StudyName) -> Path:
+        return self._directory / f"{study}.residual-next"

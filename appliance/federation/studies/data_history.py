@@ -11,7 +11,7 @@ from appliance.protocol.data_reports import DataState
 RETAINED_SITE_CHANGES = 5
 RETAINED_VALIDATION_CHANGES = 100
 MAX_REPORTS_PER_ROUND = 5
-"""A site needs one report in a round, and another only if its data changes again before the round ends."""
+"""A site needs one report in a round of a study, and another only if its data changes again before the round ends."""
 MAX_FREQUENT_RESTARTS = 10
 """A study without ``rounds.last`` ends once selection has restarted this often in a row within its patience."""
 
@@ -20,7 +20,7 @@ class SiteData(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     """A site's latest report, and the latest training rounds before which its data changed.
 
     Attributes:
-        reported_in, reports: the cluster's round of the latest report, and the site's number of reports in that round.
+        reported_in, reports: ``Studies.first_report_round`` at the latest report, and the site's reports since then.
     """
 
     state: DataState = DataState()

@@ -49,10 +49,10 @@ def residual(content: bytes, scratch: Path) -> None:
     file_content = content if content.startswith(magic) else magic + hashlib.sha256(content).digest() + content
     directory = scratch / "residuals"
     store = ResidualStore(directory)
-    (directory / "residual").write_bytes(file_content)
-    loaded = store.get()
+    (directory / "digits.residual").write_bytes(file_content)
+    loaded = store.get("digits")
     if not isinstance(loaded, Residual):
-        assert not (directory / "residual").exists(), "an unreadable file must be moved away"
+        assert not (directory / "digits.residual").exists(), "an unreadable file must be moved away"
         return
     store.put_next(loaded)
     store.resolve_next(loaded.update_id, loaded.key_id)

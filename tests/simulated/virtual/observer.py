@@ -209,8 +209,8 @@ class Observer:
 
         def watched(update: Any, encoding: Encoding, announcement: Any) -> Any:
             content = encode(update, encoding, announcement)
-            before = self._residual_updates(name, node)
-            sealed = encoder._last
+            before = self._residual_updates(name, node, update.study)
+            sealed = encoder._encodings.get(update.update_id)
             if encoding != "float32" and sealed is not None:
                 lost = _digest(serialize(sealed.residual, sealed.layout))
                 self._residuals[update.update_id, announcement.key_id] = Residual((*before, update.update_id), lost)
@@ -220,10 +220,10 @@ class Observer:
 
         _override(encoder, encode=watched)
 
-    def _residual_updates(self, name: NodeName, node: RunningNode) -> tuple[bytes, ...]:
+    def _residual_updates(self, name: NodeName, node: RunningNode, study: str) -> tuple[bytes, ...]:
         """Return the updates whose errors are in a node's stored residual, which must have been observed before."""
-        stored = node._services.participant_jobs._encoder._residuals.get()
-        if isinstance(stored, Absent):
+        stored = node._services.participant_jobs._encoder._residuals.get(study)
+        if stored is None:
             return ()
         expected = self._residuals[stored.update_id, stored.key_id]
         self._expect(
@@ -235,7 +235,8 @@ class Observer:
     def check_residuals(self, lineage: Sequence[GlobalModel], nodes: dict[NodeName, RunningNode]) -> None:
         """Check that residuals contain only the errors of updates aggregated in lossy rounds, each at most once."""
         for name, node in nodes.items():
-            self._residual_updates(name, node)
+            for study in {model.study for model in lineage}:
+                self._residual_updates(name, node, study)
         made = [self.aggregated[model.round, model.digest] for model in lineage if model.updates and not model.is_tally]
         counted = {update for each in made if each.encoding != "float32" for update in each.updates}
         for name, residual in self._seen_residuals:

@@ -29,7 +29,7 @@ async def test_all_updates_arrive_in_each_delivery_mode_and_encoding(
         assert {inputs.encoding for inputs in cluster.observer.aggregated.values()} == {encoding}
         assert not cluster.find_logs("reject")
         for name, config in cluster.configs.items():
-            residual = ResidualStore(config.state / "update").get()
+            residual = ResidualStore(config.state / "update").get(cluster.lineage[0].study)
             assert isinstance(residual, Residual), f"{name} contributed, but stored no residual"
 
 

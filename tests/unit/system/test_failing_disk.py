@@ -89,7 +89,7 @@ def test_discarded_update_and_deleted_models_stay_deleted(disk: FailingDisk) -> 
         (_save_update, lambda folder: UpdateStore(folder).get("digits")),
         (
             lambda folder: ResidualStore(folder).put_next(Residual(bytes(16), "digits", bytes(32), memoryview(LARGE))),
-            lambda folder: ResidualStore(folder)._next.read_bytes(),
+            lambda folder: (folder / "digits.residual-next").read_bytes(),
         ),
         (
             lambda folder: ShareStore(folder).save(CohortSecrets(bytes(32), 5, bytes(32), (bytes(98),))),

@@ -16,6 +16,7 @@ from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.federation.sealed.actions import UpdateDecrypted
 from appliance.federation.sealed.participant_jobs import OpenedReceipt
+from appliance.federation.sealed.update_compression import UpdateEncoder
 from appliance.federation.storage import updates
 from appliance.federation.storage.updates import PendingUpdate, Residual
 from appliance.protocol.messages import EnvelopeMessage
@@ -48,8 +49,8 @@ def arrays_equal(one: Mapping[str, Array], other: Mapping[str, Array]) -> bool:
 
 def stored_residual(pair: Pair) -> dict[str, Array] | None:
     """Return the residual on the participant's disk."""
-    residual = pair.residuals.get()
-    return None if isinstance(residual, Absent) else dict(parse(residual.weights, pair.layout))
+    residual = pair.residuals.get(pair.study.name)
+    return None if residual is None else dict(parse(residual.weights, pair.layout))
 
 
 @pytest.fixture
@@ -76,7 +77,7 @@ def test_compressed_update_is_decoded_and_residual_is_stored(int8: Pair) -> None
     exact = parse(stored.weights, int8.layout)
     assert all(0 < np.abs(arrays[name] - exact[name]).max() <= 1.01 / 254 for name in exact)
     assert stored_residual(int8) is None, "the residual takes effect only when the round is committed"
-    int8.participant.discard_update(update.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id, ["digits"])
     residual = stored_residual(int8)
     assert residual is not None
     assert all(np.allclose(arrays[name] + residual[name], exact[name], atol=1e-6) for name in exact)
@@ -85,7 +86,7 @@ def test_compressed_update_is_decoded_and_residual_is_stored(int8: Pair) -> None
 def test_next_update_includes_previous_residual(int8: Pair) -> None:
     update = pending_update(int8)
     first = send_update(int8, update)
-    int8.participant.discard_update(update.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id, ["digits"])
     int8.start_round()
     again = send_update(int8, pending_update(int8))
     assert not arrays_equal(first, again)
@@ -109,7 +110,9 @@ def test_update_that_was_not_aggregated_leaves_no_residual(int8: Pair, accepted:
     update = pending_update(int8)
     decrypted = int8.deliver(update)
     int8.open_reply(int8.leader.sealed.seal_receipt(decrypted.handle, accepted=accepted, reason=""))
-    int8.participant.discard_update(update.update_id, int8.announcement.key_id if key_id is None else key_id)
+    int8.participant.discard_update(
+        update.update_id, int8.announcement.key_id if key_id is None else key_id, ["digits"]
+    )
     assert stored_residual(int8) is None
     assert isinstance(int8.updates.get(int8.study.name), Absent)
 
@@ -118,7 +121,7 @@ def test_new_leader_receives_same_quantized_values(int8: Pair) -> None:
     """The pending update is stored uncompressed, so sending it to one leader does not affect what the next gets."""
     previous = pending_update(int8)
     send_update(int8, previous)
-    int8.participant.discard_update(previous.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(previous.update_id, int8.announcement.key_id, ["digits"])
     int8.start_round()
     update = pending_update(int8)
     first = send_update(int8, update)
@@ -131,7 +134,7 @@ def test_new_leader_receives_same_quantized_values(int8: Pair) -> None:
 def test_residual_is_not_carried_into_other_study(int8: Pair) -> None:
     """Another study may use the same network with different data and approvals."""
     clean = send_update(int8, previous := pending_update(int8))
-    int8.participant.discard_update(previous.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(previous.update_id, int8.announcement.key_id, ["digits"])
     assert stored_residual(int8) is not None
     int8.study = msgspec.structs.replace(int8.study, name="other")
     int8.start_round()
@@ -145,7 +148,7 @@ def test_crash_at_any_write_leaves_old_or_new_residual(
 ) -> None:
     previous = pending_update(int8)
     send_update(int8, previous)
-    int8.participant.discard_update(previous.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(previous.update_id, int8.announcement.key_id, ["digits"])
     before = stored_residual(int8)
     int8.start_round()
     update = pending_update(int8)
@@ -161,7 +164,7 @@ def test_crash_at_any_write_leaves_old_or_new_residual(
 
     def finish_round() -> None:
         send_update(int8, update)
-        int8.participant.discard_update(update.update_id, int8.announcement.key_id)
+        int8.participant.discard_update(update.update_id, int8.announcement.key_id, ["digits"])
 
     with monkeypatch.context() as patched:
         for module, name in (
@@ -177,7 +180,7 @@ def test_crash_at_any_write_leaves_old_or_new_residual(
         "so the core discards it again when the commit is replayed"
     )
     for _ in range(2):
-        int8.participant.discard_update(update.update_id, int8.announcement.key_id)
+        int8.participant.discard_update(update.update_id, int8.announcement.key_id, ["digits"])
         residual = stored_residual(int8)
         assert residual is not None
         assert before is not None
@@ -186,8 +189,30 @@ def test_crash_at_any_write_leaves_old_or_new_residual(
         )
 
 
+def test_interrupted_exchanges_of_two_studies_leave_the_residuals_that_each_has_alone(int8: Pair) -> None:
+    update = pending_update(int8)
+    send_update(int8, update)
+    key_id = int8.announcement.key_id
+    int8.participant.discard_update(update.update_id, key_id, ["digits"])
+    alone = stored_residual(int8)
+
+    encoder = UpdateEncoder(int8.models, int8.residuals)
+    pending_update(int8)
+    ids = {"first": b"1" * 16, "second": b"2" * 16}
+    for name, update_id in ids.items():
+        pending = msgspec.structs.replace(int8.updates.get("digits"), study=name, update_id=update_id)
+        encoder.encode(pending, "int8", int8.announcement)
+    for update_id in ids.values():
+        encoder.stage_residual(update_id, key_id)
+    for update_id in ids.values():
+        encoder.commit_residual(update_id, key_id)
+
+    for name in ids:
+        assert arrays_equal(parse(int8.residuals.get(name).weights, int8.layout), alone)
+
+
 def corrupt_residual_file(pair: Pair) -> None:
-    (pair.directory / "residual").write_bytes(b"rubbish")
+    (pair.directory / "digits.residual").write_bytes(b"rubbish")
 
 
 @pytest.mark.parametrize(
@@ -232,7 +257,7 @@ def test_update_is_sent_when_residual_cannot_be_stored(
         patched.setattr(checksummed, "write_atomically", full)
         send_update(int8, update)
     assert re.search(r"residual: .*disk is full", caplog.text)
-    int8.participant.discard_update(update.update_id, int8.announcement.key_id)
+    int8.participant.discard_update(update.update_id, int8.announcement.key_id, ["digits"])
     assert stored_residual(int8) is None
 
 

@@ -250,18 +250,62 @@ def test_each_study_keeps_its_update_even_if_that_of_another_is_corrupt(tmp_path
     assert store.get("third") == other
 
 
+@pytest.mark.parametrize("uploaded", [bytes(UPDATE.weights), b"other weights"], ids=["equal", "different"])
+def test_unsaved_upload_outlasts_the_update_of_another_study(tmp_path: Path, uploaded: bytes) -> None:
+    store = UpdateStore(tmp_path)
+    digest = store.weights.put(uploaded)
+
+    save_update(store, UPDATE)
+    store.discard(UPDATE.update_id)
+    store.discard_weights(store.weights.put(uploaded))
+    assert store.weights.digests() == {digest}
+
+
+def test_abandoned_upload_is_removed_by_the_next_save(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    store.weights.put(b"abandoned")
+    kept = store.weights.put(b"kept")
+
+    store.abandon_uploads(keep=[kept])
+    save_update(store, UPDATE)
+    assert store.weights.digests() == {kept, compute_digest(UPDATE.weights)}
+
+
 def test_each_unfinished_study_keeps_its_residual(tmp_path: Path) -> None:
     store = ResidualStore(tmp_path)
-    other = msgspec.structs.replace(RESIDUAL, study="other")
+    other = msgspec.structs.replace(RESIDUAL, study="other.v2", update_id=b"o" * 16)
+    store.put_next(RESIDUAL)
+    store.put_next(other)
     for residual in (RESIDUAL, other):
-        assert isinstance(store.activate(residual.study), Absent)
-        store.put_next(residual)
-        store.resolve_next(b"a third study's", b"")
         store.resolve_next(residual.update_id, residual.key_id)
-    store.retain([RESIDUAL.study, "other"])
-    assert store.activate(RESIDUAL.study) == RESIDUAL
-    store.retain([RESIDUAL.study])
-    assert isinstance(store.activate("other"), Absent)
+
+    store.retain(["digits", "other.v2"])
+    assert (store.get("digits"), store.get("other.v2")) == (RESIDUAL, other)
+    store.retain(["digits"])
+    assert (store.get("digits"), store.get("other.v2")) == (RESIDUAL, None)
+
+
+def test_residuals_under_their_earlier_names_are_used(tmp_path: Path) -> None:
+    tentative = msgspec.structs.replace(RESIDUAL, update_id=b"n" * 16)
+    waiting = msgspec.structs.replace(RESIDUAL, study="other")
+    for name, residual in {"residual": RESIDUAL, "residual.next": tentative, "residual-other": waiting}.items():
+        write_checksummed(tmp_path / name, b"p2pfl-node residual 1\n", msgspec.msgpack.encode(residual))
+
+    store = ResidualStore(tmp_path)
+    assert (store.get("digits"), store.get("other")) == (RESIDUAL, waiting)
+    store.resolve_next(tentative.update_id, tentative.key_id)
+    assert ResidualStore(tmp_path).get("digits") == tentative
+
+
+@pytest.mark.parametrize("name", ["residual", "residual-other", "other.residual", "other.residual-next"])
+def test_unreadable_residual_is_never_removed(tmp_path: Path, name: str) -> None:
+    store = ResidualStore(tmp_path)
+    (tmp_path / name).write_bytes(b"rubbish")
+
+    store.retain([])
+    for _ in range(2):
+        ResidualStore(tmp_path).retain([])
+    assert [path.name for path in tmp_path.iterdir()] == [f"{name}.unreadable"]
 
 
 def test_put_cancels_pending_deletion(tmp_path: Path) -> None:
@@ -277,20 +321,19 @@ def test_put_cancels_pending_deletion(tmp_path: Path) -> None:
 
 
 RESIDUAL = Residual(b"i" * 16, "digits", b"k" * 32, memoryview(b"weights" * 100))
-NO_RESIDUAL = Absent("no residual is stored")
 
 
 def test_residual_takes_effect_only_after_its_update_is_aggregated(tmp_path: Path) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(RESIDUAL)
-    assert ResidualStore(tmp_path).get() == NO_RESIDUAL
-    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
-    assert ResidualStore(tmp_path).get() == RESIDUAL
-    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
-    assert store.resolve_next(RESIDUAL.update_id, b"") is None
-    assert store.get() == RESIDUAL, "resolving again changes nothing"
-    store.clear()
-    assert store.get() == NO_RESIDUAL
+    assert ResidualStore(tmp_path).get("digits") is None
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    assert ResidualStore(tmp_path).get("digits") == RESIDUAL
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    store.resolve_next(RESIDUAL.update_id, b"")
+    assert store.get("digits") == RESIDUAL, "resolving again changes nothing"
+    store.clear("digits")
+    assert store.get("digits") is None
     assert list(tmp_path.iterdir()) == []
 
 
@@ -300,32 +343,32 @@ def test_residual_of_unaggregated_update_is_discarded(tmp_path: Path, update_id:
     store.put_next(RESIDUAL)
     store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
     store.put_next(msgspec.structs.replace(RESIDUAL, weights=b"next"))
-    assert store.resolve_next(update_id, key_id) is None
-    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
-    assert store.get() == RESIDUAL
+    store.resolve_next(update_id, key_id)
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    assert store.get("digits") == RESIDUAL
 
 
 def test_residual_from_other_version_is_quarantined(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ResidualStore(tmp_path)
-    write_checksummed(tmp_path / "residual.next", b"p2pfl-node residual 2\n", b"unknown format")
+    write_checksummed(tmp_path / "digits.residual-next", b"p2pfl-node residual 2\n", b"unknown format")
     store = ResidualStore(tmp_path)
     store.put_next(RESIDUAL)
-    assert store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id) is None
-    assert {path.name for path in tmp_path.iterdir()} == {"residual", "residual.next.unreadable"}
-    assert "moved to residual.next.unreadable" in caplog.text
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    assert {path.name for path in tmp_path.iterdir()} == {"digits.residual", "digits.residual-next.unreadable"}
+    assert "moved to digits.residual-next.unreadable" in caplog.text
 
 
 @pytest.mark.parametrize("offset", [0, 21, 22, 53, 54, 100, -1])
 def test_residual_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(RESIDUAL)
-    content = bytearray((tmp_path / "residual.next").read_bytes())
+    content = bytearray((tmp_path / "digits.residual-next").read_bytes())
     content[offset] ^= 1
-    (tmp_path / "residual.next").write_bytes(content)
-    (tmp_path / "residual").write_bytes(content)
-    for absent in (store.get(), store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)):
-        assert absent is not None
-        assert isinstance(absent, Absent)
-        assert absent.damaged
-    assert store.get() == NO_RESIDUAL
-    assert {path.name for path in tmp_path.iterdir()} == {"residual.unreadable", "residual.next.unreadable"}
+    (tmp_path / "digits.residual-next").write_bytes(content)
+    (tmp_path / "digits.residual").write_bytes(content)
+    store.resolve_next(RESIDUAL.update_id, RESIDUAL.key_id)
+    assert store.get("digits") is None
+    assert {path.name for path in tmp_path.iterdir()} == {
+        "digits.residual.unreadable",
+        "digits.residual-next.unreadable",
+    }

@@ -192,6 +192,42 @@ def test_former_best_model_outlasts_further_reports_thinning_and_snapshot(accura
     assert len(retained) <= 5
 
 
+def beside_another_study(protocol):
+    log = ChangingStudy()
+    log.start("other", *SITES[1:])
+    log.studies.protocol = protocol
+    return log
+
+
+@pytest.mark.parametrize(("protocol", "is_accepted"), [(7, False), (8, True)])
+def test_report_outlasts_the_round_of_another_study(protocol, is_accepted):
+    log = beside_another_study(protocol)
+    began_in = log.plan.round
+    log.train("other", None)
+
+    assert not log.report(round=began_in - 1)
+    assert not log.report(round=log.plan.round + 1)
+    assert log.report(round=began_in) == is_accepted
+
+
+@pytest.mark.parametrize(
+    ("protocol", "study", "is_accepted"), [(7, "other", False), (8, "other", True), (8, "s", False)]
+)
+def test_report_waits_only_for_the_sum_of_its_own_study(protocol, study, is_accepted):
+    log = beside_another_study(protocol)
+    assert log.commit_sum()
+    log.studies.masked_sum = replace(log.studies.masked_sum, study=study)
+    assert log.report() == is_accepted
+
+
+def test_rounds_of_another_study_allow_no_further_reports():
+    log = beside_another_study(8)
+    for _ in range(MAX_REPORTS_PER_ROUND):
+        assert log.report()
+        log.train("other", None)
+    assert not log.report()
+
+
 def test_reports_of_one_site_are_limited_and_reopen_round_at_most_twice():
     log = ChangingStudy()
     reopenings = 0
