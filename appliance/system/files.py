@@ -40,6 +40,8 @@ def write_atomically(
     try:
         fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
         try:
+            with contextlib.suppress(OSError):  # the file system has no locks
+                fcntl.flock(fd, fcntl.LOCK_EX)  # keeps another process's ``prepare_directory`` from removing it
             os.fchmod(fd, mode)
             if chown and os.geteuid() == 0:
                 owner = path.parent.stat()
@@ -50,14 +52,16 @@ def write_atomically(
             for part in parts:
                 write_fully(fd, part)
             os.fsync(fd)
-        finally:
-            os.close(fd)
 
-        if overwrite:
-            os.replace(temporary, path)
-            temporary = None
-        else:
-            os.link(temporary, path)  # unlike a rename, this fails if the path exists
+            if overwrite:
+                os.replace(temporary, path)
+                temporary = None
+            else:
+                os.link(temporary, path)  # unlike a rename, this fails if the path exists
+        finally:
+            with contextlib.suppress(OSError):
+                fcntl.flock(fd, fcntl.LOCK_UN)  # a forked child would keep the lock
+            os.close(fd)
     except OSError as error:
         if isinstance(error, FileExistsError) and not overwrite:
             raise StateError(f"can't write {path}: it already exists, and was left unchanged") from None
@@ -170,7 +174,23 @@ def prepare_directory(directory: Path) -> None:
             fsync_directory(directory.parent)
 
         for leftover in directory.glob(_TEMPORARY_NAME):
-            leftover.unlink()
+            if not _is_being_written(leftover):
+                leftover.unlink(missing_ok=True)
+
+
+def _is_being_written(temporary: Path) -> bool:
+    try:
+        fd = os.open(temporary, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    except OSError:
+        return False
+
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    finally:
+        os.close(fd)
+    return False
 
 
 def open_without_link(path: str, flags: int) -> int:
