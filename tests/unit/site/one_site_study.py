@@ -11,7 +11,11 @@ from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Rounds, Training
 from appliance.protocol.study import Study
-from appliance.site.work_orders import SiteInfo, WorkOrder
+from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
+from appliance.site.pytorch.kept_state import KeptStateStore
+from appliance.site.work_orders import FinalModel, SiteInfo, WorkOrder
+from appliance.trainer.loading.workspace import kept_state_path
+from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
 
@@ -33,6 +37,7 @@ class OneSiteStudy:
     def __init__(self, folder, rounds, *, epochs=1, order=None, **sections):
         self.study = Study("s", training=Training(epochs=epochs), rounds=Rounds(last=max(rounds)), **sections)
         self.node = Node(folder)
+        self._folder = folder
         self.assignment = None
         self.models = {}
         self._rounds = rounds
@@ -58,6 +63,24 @@ class OneSiteStudy:
                 self.node.cancel(self.assignment, "stop")
                 raise
             played.result()
+
+    @contextlib.contextmanager
+    def running_with_final_yield(self, monkeypatch):
+        """Like ``running``, but the script's state stays, as if it had yielded after its final evaluation."""
+        monkeypatch.setenv(CHECKPOINTS_VARIABLE, str(kept_state_path(self._folder, self.study)))
+        with monkeypatch.context() as patch, self.running():
+            patch.setattr(KeptStateStore, "remove_all", lambda _: None)
+            yield self
+        YieldedScripts(self._folder).add(WorkOrder("first", 0, None, self.study))
+
+    @contextlib.contextmanager
+    def finished(self):
+        """Serve the site API again after the study's end."""
+        last = max(self.models)
+        with Node(self._folder) as self.node:
+            final = FinalModel(digest=self.node.models.put(self.models[last]), started_at=1.5, trained_rounds=last)
+            self.node.queue.info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
+            yield self
 
     def _play(self):
         try:

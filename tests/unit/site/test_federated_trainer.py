@@ -130,6 +130,15 @@ class TestTrainers:
         assert_same(killed.final, calm.final)
         assert_same(repeated.final, calm.final)
 
+    def test_script_ends_with_the_final_model_after_it_has_yielded(self, tmp_path, monkeypatch, create_trainer):
+        with OneSiteStudy(tmp_path, [1, 2]).running_with_final_yield(monkeypatch) as study:
+            alone = train(create_trainer, 2, study)
+        with study.finished():
+            restarted = train(create_trainer, 2, study)
+
+        assert restarted.rates == []
+        assert_same(restarted.state_dict(), alone.state_dict())
+
 
 @pytest.mark.parametrize("create_trainer", [lightning_trainer, hugging_face_trainer])
 @pytest.mark.parametrize("settings", [{}, pytest.param({"max_steps": 9}, marks=pytest.mark.release)])

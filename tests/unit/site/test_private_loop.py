@@ -171,6 +171,21 @@ def test_repeated_round_is_charged_again_and_starts_from_the_same_state(new_stud
     assert are_close(once.final, twice.final)
 
 
+def test_script_ends_without_a_charge_after_it_has_yielded(new_study, ledger, monkeypatch):
+    study = new_study()
+    alone = Script()
+    with study.running_with_final_yield(monkeypatch):
+        for _ in alone.loop(**study.arguments):
+            alone.train()
+    charged = list(ledger.kinds)
+
+    restarted = Script()
+    with study.finished():
+        assert list(restarted.loop(**study.arguments)) == []
+    assert ledger.kinds == charged
+    torch.testing.assert_close(restarted.model.state_dict(), alone.model.state_dict(), rtol=0, atol=0)
+
+
 def test_refused_call_spends_nothing(new_study, ledger):
     with pytest.raises(OperatorError, match="batch_size"):
         Script().run(new_study(), body=lambda script: script.train(batch_size=1))

@@ -4,15 +4,12 @@ import pytest
 import torch
 
 from appliance.site.client import Site
-from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
-from appliance.site.work_orders import FinalModel, IdlePolicy, SiteInfo, WorkOrder
+from appliance.site.work_orders import IdlePolicy
 from appliance.site.yielding import RESTARTABLE_VARIABLE
-from appliance.trainer.loading.workspace import kept_state_path
 from appliance.trainer.process.unfinished_work import CheckpointPruner
 from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import OneSiteStudy, stepping
-from tests.unit.site.server import Node
 
 pytestmark = pytest.mark.slow
 
@@ -39,17 +36,11 @@ def run_script(arguments):
 
 
 def test_script_whose_study_has_finished_since_it_yielded_ends_as_alone(tmp_path, monkeypatch):
-    study = OneSiteStudy(tmp_path / "node", [1, 2])
-    monkeypatch.setenv(CHECKPOINTS_VARIABLE, str(kept_state_path(tmp_path, study.study)))
-    with monkeypatch.context() as patch, study.running():
-        patch.setattr("appliance.site.pytorch.kept_state.KeptStateStore.remove_all", lambda _: None)
+    with OneSiteStudy(tmp_path, [1, 2]).running_with_final_yield(monkeypatch) as study:
         alone = run_script(study.arguments)
 
     yielded = YieldedScripts(tmp_path)
-    yielded.add(WorkOrder("first", 0, None, study.study))
-    with Node(tmp_path / "node") as node, Site(node.socket) as site:
-        final = FinalModel(digest=node.models.put(study.models[2]), started_at=1.5, trained_rounds=2)
-        node.queue.info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
+    with study.finished(), Site(study.node.socket) as site:
         CheckpointPruner(tmp_path, grace_s=0).prune(site, IdlePolicy(studies={"s": study.study.digest}), now=0)
         assert yielded.studies() == [study.study]
         assert run_script(study.arguments) == alone
