@@ -1,11 +1,10 @@
-"""Timing for rounds: observed transfers and congestion, exponential backoff, and the pacing of rounds."""
+"""Timing for rounds: observed transfers and congestion, and exponential backoff."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from appliance.common.ids import Monotonic, NodeName
 
 _DISTANT_PAST = Monotonic(float("-inf"))
-_DISTANT_FUTURE = Monotonic(float("inf"))
 _MAX_DOUBLINGS = 30
 
 
@@ -141,94 +140,3 @@ class Backoff:
         """Make the next attempt due immediately, and return to the initial delay."""
         self.attempts = 0
         self._due = _DISTANT_PAST
-
-
-FAILURE_RETRY_S = 10.0, 600.0
-"""The initial and the maximum delay before a round that failed on this node is retried."""
-
-
-class RoundPacer:
-    """Decides when the next round may open, and counts this node's failures since the last commit.
-
-    Attributes:
-        interval_s: the minimum time between the starts of two rounds.
-        missed_deadlines: the number of deadlines at which the next round was below its quorum.
-    """
-
-    def __init__(self, interval_s: float) -> None:
-        self.interval_s = interval_s
-        self._opened_at = _DISTANT_PAST
-        self._not_before = _DISTANT_PAST
-        self._suspended_opened_at: dict[str, Monotonic] = {}
-        """For each study that has yielded between two rounds, the start of its latest round."""
-        self.missed_deadlines = 0
-
-        initial_s, max_s = FAILURE_RETRY_S
-        self._failures = Backoff(initial_s=initial_s, max_s=max_s)
-
-    @property
-    def next_round_at(self) -> Monotonic:
-        """The earliest time at which a round may open."""
-        return Monotonic(max(self._opened_at + self.interval_s, self._not_before))
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether this node has released leadership, and opens no further rounds."""
-        return self._not_before == _DISTANT_FUTURE
-
-    def on_round_opened(self, now: Monotonic) -> None:
-        """Record the start of a round."""
-        self._opened_at = now
-
-    def start(self) -> None:
-        """Allow a round to open immediately, at the start of a term or a study."""
-        self._opened_at = _DISTANT_PAST
-        self._not_before = _DISTANT_PAST
-
-    def switch(self, *, suspends: str | None, resumes: str | None) -> None:
-        """Like ``start``, but a study that is suspended between two rounds keeps its interval when it resumes.
-
-        Args:
-            suspends: the study that is being suspended, if any.
-            resumes: the study that continues its training, if any.
-        """
-        if suspends is not None:
-            self._suspended_opened_at[suspends] = self._opened_at
-        self.start()
-        self._opened_at = self._suspended_opened_at.pop(resumes or "", _DISTANT_PAST)
-
-    def opened_at(self, study: str | None = None) -> Monotonic:
-        """Return the start of the latest round of a suspended study or, with None, of the current study."""
-        if study is None:
-            return self._opened_at
-        return self._suspended_opened_at.get(study, _DISTANT_PAST)
-
-    def retain(self, studies: Collection[str]) -> None:
-        """Forget the intervals of all other suspended studies."""
-        self._suspended_opened_at = {name: at for name, at in self._suspended_opened_at.items() if name in studies}
-
-    def stop(self) -> None:
-        """Open no further rounds, because leadership is being transferred."""
-        self._not_before = _DISTANT_FUTURE
-
-    def on_committed(self) -> None:
-        """Clear the failure counts after any leader has committed a model."""
-        self.missed_deadlines = 0
-        self._failures.reset()
-
-    def on_failure(self, now: Monotonic) -> float | None:
-        """Record a local failure of a round. Return the retry delay, or None if another node should try first.
-
-        If leadership returns to this node without a commit in between, the other nodes have failed too. A task that
-        fails everywhere must not make the leadership rotate endlessly.
-        """
-        is_first_failure = self._failures.attempts == 0
-        self._failures.record_attempt(now)
-        if is_first_failure:
-            return None
-        return self._failures.next_at - now
-
-    def resume(self) -> None:
-        """Allow the suspended round to reopen: immediately, or after the backoff if it has failed on this node."""
-        self._opened_at = _DISTANT_PAST
-        self._not_before = self._failures.next_at

@@ -8,6 +8,7 @@ Every node starts both threads, so that any node can become the leader. An inact
 The state machines ``participant`` and ``aggregator`` in ``appliance.federation.rounds`` decide which jobs are due.
 
 The aggregator thread combines sealed updates. With secure aggregation, the nodes share that work in their thread pools.
+The participant has an auxiliary thread for analyses and initial models, so that they do not wait for its training.
 """
 
 import asyncio
@@ -42,20 +43,22 @@ def aggregator_state(*, is_leading: bool) -> Literal["active", "inactive"]:
 
 @dataclass(frozen=True, slots=True)
 class Threads:
-    """A node's two threads."""
+    """A node's two threads, and the participant's auxiliary thread."""
 
     participant: Worker
     aggregator: Worker
+    auxiliary: Worker
 
 
 @contextlib.asynccontextmanager
 async def running_threads(start_worker: Callable[[str], Worker]) -> AsyncIterator[Threads]:
-    """Start both threads, and stop them on exit. ``start_worker`` is ``WorkerThread``, except on virtual time."""
+    """Start the threads, and stop them on exit. ``start_worker`` is ``WorkerThread``, except on virtual time."""
     async with (
         _running_thread(start_worker, "aggregator") as aggregator,
         _running_thread(start_worker, "participant") as participant,
+        _running_thread(start_worker, "auxiliary") as auxiliary,
     ):
-        yield Threads(participant=participant, aggregator=aggregator)
+        yield Threads(participant=participant, aggregator=aggregator, auxiliary=auxiliary)
 
 
 @contextlib.asynccontextmanager

@@ -9,9 +9,7 @@ from appliance.common.errors import RemoteError
 from appliance.protocol.messages import (
     MeshMessage,
     ModelStoredAck,
-    Participation,
     SignedStatement,
-    UpdateReady,
     decode_mesh,
 )
 from appliance.protocol.secagg_messages import (
@@ -22,6 +20,7 @@ from appliance.protocol.secagg_messages import (
     SelfMaskSeeds,
     SharesStored,
 )
+from appliance.protocol.site_work import SiteWork
 
 MAX_STREAMED_BYTES = 16 * 1024
 """At 1 Mbit/s, a frame of this size delays one of a heartbeat's two copies by an eighth of a second."""
@@ -30,13 +29,12 @@ _STREAMED_TYPES = (
     AdvertiseKeys,
     MaskedRanges,
     ModelStoredAck,
-    Participation,
     Ranges,
     SeedShare,
     SelfMaskSeeds,
     SharesStored,
     SignedStatement,
-    UpdateReady,
+    SiteWork,
 )
 
 

@@ -1,12 +1,14 @@
 """The actions that the round state machines return for the node to execute, and the reasons for which they wait."""
 
 from dataclasses import dataclass
+from enum import IntEnum
 
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, StudyName, Term
 from appliance.federation.studies.archival import ArchivedStudy
-from appliance.protocol.messages import LeaderStatement, ModelStoredAck, Participation, UpdateReady
+from appliance.protocol.messages import LeaderStatement, ModelStoredAck
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum, RoundKind, SiteReports, WallTime
 from appliance.protocol.operator_requests import Change
+from appliance.protocol.site_work import SiteWork
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,10 +111,26 @@ class StoreProposal:
 
 @dataclass(frozen=True, slots=True)
 class SendToLeader:
-    """Send the leader a message that is not anonymous: a storage acknowledgement, or this node's status in a round."""
+    """Send the leader a message that is not anonymous: a storage acknowledgement."""
 
     to: NodeName
-    message: ModelStoredAck | Participation | UpdateReady
+    message: ModelStoredAck
+
+
+@dataclass(frozen=True, slots=True)
+class SendWork:
+    """Send this site's report on its work to these peers."""
+
+    to: frozenset[NodeName]
+    report: SiteWork
+
+
+@dataclass(frozen=True, slots=True)
+class PrepareReport:
+    """Compute this site's report on a pending update. Completes with ``NodeCore.on_report_ready``."""
+
+    update_id: bytes
+    study: StudyName
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +138,7 @@ class Train:
     """Train on the base model, resuming from a checkpoint if there is one, and store the update durably.
 
     If ``kind`` is ``describe``, only compute the data's statistics; if it is ``judge``, only evaluate the base model.
-    Completes with ``Participant.on_trained`` or ``Participant.on_training_failed``.
+    Completes with ``NodeCore.on_trained``, ``on_training_failed`` or ``on_training_stopped``.
     """
 
     round: Round
@@ -129,22 +147,28 @@ class Train:
     kind: RoundKind
 
 
-@dataclass(frozen=True, slots=True)
-class StopTraining:
-    """Abort the current training, whose round is over. Completes with ``Participant.on_training_stopped``."""
+class Interruption(IntEnum):
+    """How a job is interrupted, in the order of urgency."""
+
+    PAUSE_IF_RESUMABLE = 1
+    """Suspend the job if it has checkpoints or has not begun, and otherwise let it finish."""
+    PAUSE = 2
+    """Suspend the job, so that it can resume."""
+    STOP = 3
+    """Abort the job, whose result is no longer needed."""
 
 
 @dataclass(frozen=True, slots=True)
-class PauseTraining:
-    """Suspend the current training so that it can resume.
+class InterruptTraining:
+    """Interrupt the ``Train`` of a study, which then completes."""
 
-    Completes with ``Participant.on_training_stopped`` or ``Participant.on_trained``.
-    """
+    study: StudyName
+    interruption: Interruption
 
 
 @dataclass(frozen=True, slots=True)
 class DiscardUpdate:
-    """Delete a pending update, whose study has committed or ended. Must complete before a later ``Train`` starts.
+    """Delete a pending update, whose study has committed or ended.
 
     Attributes:
         key_id: the id of the leader key under which the round's updates were aggregated. The pending update counted if
@@ -213,7 +237,7 @@ class LogMessage:
 CommonAggregatorAction = (
     GenerateLeaderKey | BroadcastStatement | Aggregate | RestoreModel | Propose | ProposeSum | ReleaseLeadership
 )
-CommonParticipantAction = StoreProposal | SendToLeader | Train | StopTraining | PauseTraining | DiscardUpdate
+CommonParticipantAction = StoreProposal | SendToLeader | SendWork | Train | InterruptTraining | DiscardUpdate
 AggregatorAction = CommonAggregatorAction | ExchangeAction | FetchModel | LogMessage
-ParticipantAction = CommonParticipantAction | ExchangeAction | FetchModel | LogMessage
+ParticipantAction = CommonParticipantAction | PrepareReport | ExchangeAction | FetchModel | LogMessage
 Action = AggregatorAction | ParticipantAction | SubmitRequest | RemoveModels | ArchiveStudy | RecordSiteReports

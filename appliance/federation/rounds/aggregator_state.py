@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Literal
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term
+from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Round, Term
 from appliance.federation.rounds.exchange_interfaces import UpdateCollector
 from appliance.federation.rounds.participation import RoundParticipation
 from appliance.federation.studies.best_model import EvaluatedModel
@@ -19,22 +19,15 @@ from appliance.federation.studies.provenance import (
     unaccounted_epsilon,
     unaccounted_flag,
 )
-from appliance.federation.studies.round_plan import masked_sum_entry, with_masked_sum
+from appliance.federation.studies.round_plan import RoundPlan, masked_sum_entry, with_masked_sum
 from appliance.protocol.messages import (
     AGGREGATED_MODEL,
     EXISTING_MODEL,
     MASKED_SUM,
     UNMASKED_MODEL,
-    Extension,
     ModelProposal,
-    ModelStoredAck,
-    Participation,
-    UpdateReady,
 )
 from appliance.protocol.model_metadata import FINAL_EVALUATION, GlobalModel, MaskedSum, Metrics, RoundTimes, SampleTotal
-
-MemberMessage = ModelStoredAck | Participation | UpdateReady
-"""The round messages that a member sends under its own name. None of them links an update to its sender."""
 
 
 class AggregatorPhase(Enum):
@@ -42,7 +35,7 @@ class AggregatorPhase(Enum):
 
     INACTIVE = "inactive"
     PREPARING = "preparing its key and the base model"
-    IDLE = "idle until the next round is due"
+    IDLE = "idle until the sites have finished a round"
     COLLECTING = "collecting updates"
     AGGREGATING = "aggregating"
     REPLICATING = "waiting for enough members to store the proposed model"
@@ -78,10 +71,13 @@ class RollbackTarget:
 
 
 @dataclass(slots=True)
-class RoundState(RoundParticipation):
+class RoundState:
     """The aggregator's state for one round, from its opening to its commit.
 
     Attributes:
+        plan: the round's plan when it was opened.
+        participation: the sites' status in the round, which the node keeps up to date.
+        epsilon, is_unaccounted: those of ``participation`` when the collection ended.
         collector: collects the sites' updates; None if the round needs none.
         digest: the digest of the proposed model; empty until it has been computed.
         stored_by: the nodes that have stored the proposed model durably.
@@ -91,13 +87,16 @@ class RoundState(RoundParticipation):
         rollback: if set, the updates are discarded and this earlier model becomes the current global model again.
         samples: the total number of training samples in an unmasked sum.
         sum_bytes: the size of the result if it is a sharded masked sum; otherwise 0.
-        trained_at: the time at which the last site reported its update; -inf until a site has.
         delivery_at: the time at which the delivery of updates last began; -inf until it has.
         replicating_at: the time at which the leader had stored the result; -inf until it has.
         sum_times: the times of the round up to its masked sum, if this leader collected the sum.
-        extension: what the leader announces about its wait for advancing sites.
     """
 
+    plan: RoundPlan
+    participation: RoundParticipation
+    opened_at: Monotonic
+    epsilon: float = 0.0
+    is_unaccounted: bool = False
     collector: UpdateCollector | None = None
     digest: Digest = ""
     stored_by: set[NodeName] = field(default_factory=set)
@@ -107,18 +106,34 @@ class RoundState(RoundParticipation):
     rollback: RollbackTarget | None = None
     samples: SampleTotal = 0
     sum_bytes: int = 0
-    trained_at: float = -math.inf
     delivery_at: float = -math.inf
     replicating_at: float = -math.inf
     sum_times: RoundTimes | None = None
-    extension: Extension | UnsetType = UNSET
+
+    @property
+    def round(self) -> Round:
+        return self.plan.round
+
+    @property
+    def began_at(self) -> Monotonic:
+        """The start of the time that the round's entry records. It includes the sites' training."""
+        if self.collector is None:
+            return self.opened_at
+        return min(self.participation.begins_at, self.opened_at)
+
+    @property
+    def deadline(self) -> Monotonic:
+        if self.collector is None:
+            return Monotonic(self.opened_at + self.plan.study.rounds.deadline_s)
+        return self.participation.deadline
 
     def times(self, now: Monotonic) -> RoundTimes | None:
         """Return the times of the round so far; None if it needs no updates, or another leader collected them."""
         if self.collector is not None:
-            trained_at = max(self.trained_at, self.opened_at)
-            transfer_began_at = max(trained_at, self.delivery_at)
-            return RoundTimes(training_s=trained_at - self.opened_at, transfer_s=now - transfer_began_at)
+            finished_at = min(self.participation.finished_at, self.opened_at)
+            trained_at = max(finished_at, self.began_at)
+            transfer_began_at = max(self.opened_at, self.delivery_at)
+            return RoundTimes(training_s=trained_at - self.began_at, transfer_s=now - transfer_began_at)
 
         if self.sum_times is None:
             return None
@@ -143,11 +158,6 @@ class RoundState(RoundParticipation):
         return 0 if self.collector is None else self.collector.accepted_count
 
     @property
-    def received_count(self) -> int:
-        """The number of members whose update has arrived, whether it was accepted or not."""
-        return 0 if self.collector is None else self.collector.received_count
-
-    @property
     def evaluated_head(self) -> EvaluatedModel | None:
         """The base model with its metrics; None if no site has reported any."""
         head = self.plan.head
@@ -164,34 +174,6 @@ class RoundState(RoundParticipation):
         return EvaluatedModel(
             version=head.version, digest=head.digest, metrics=self.base_metrics, absent=absent, members=members
         )
-
-    def describe_missed_quorum(self, quorum: int) -> str:
-        """Return the log message for a round that missed its quorum at the deadline."""
-        if self.plan.has_fixed_sites:
-            return (
-                f"{self.plan.name} reached its deadline without all of its sites, and is reopened; see "
-                "p2pfl-node status"
-            )
-        return (
-            f"{self.plan.name} reached its deadline with {self.accepted_count} of the {quorum} updates that "
-            "it needs, and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
-        )
-
-    def record_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> None:
-        """Record a member's status, or its acknowledgement if it is for the proposed model."""
-        if isinstance(message, ModelStoredAck):
-            if message.digest == self.digest:
-                self.stored_by.add(member)
-            return
-
-        had_finished = member in self.finished
-        self.record_status(member, message, now)
-        has_just_finished = member in self.finished and not had_finished
-
-        if has_just_finished and self.collector is not None:
-            awaits_training = not self.digest and self.collector.cohort is None
-            if awaits_training:
-                self.trained_at = now
 
     def build_proposal(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
         """Build the leader statement that proposes the round's result."""
@@ -229,7 +211,7 @@ class RoundState(RoundParticipation):
             leader,
             digest=self.digest,
             absent=self.missing,
-            duration_s=now - self.opened_at,
+            duration_s=now - self.began_at,
             epsilon=epsilon,
         )
 
@@ -241,7 +223,7 @@ class RoundState(RoundParticipation):
         model = replace(
             model,
             digest=self.digest,
-            duration_s=now - self.opened_at,
+            duration_s=now - self.began_at,
             judged=self.base_metrics,
             epsilon=max(self.epsilon, committed_epsilon(plan)),
             is_unaccounted=unaccounted_flag(plan, is_reported=self.is_unaccounted),

@@ -3,7 +3,7 @@
 from typing import Protocol
 
 from appliance.common.ids import Monotonic, NodeName
-from appliance.common.timing import RoundPacer, TransferActivity
+from appliance.common.timing import TransferActivity
 from appliance.federation.rounds.aggregator_state import (
     AggregatorPhase,
     RollbackTarget,
@@ -11,7 +11,8 @@ from appliance.federation.rounds.aggregator_state import (
 )
 from appliance.federation.rounds.leader_broadcasts import Announcer
 from appliance.federation.rounds.model_fetch import ModelFetcher
-from appliance.federation.rounds.participation import RoundMembers
+from appliance.federation.rounds.participation import RoundParticipation
+from appliance.federation.rounds.round_members import RoundMembers
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.secagg_messages import Cohort
 
@@ -60,8 +61,12 @@ class AggregatorView(Protocol):
         """The sites and their liveness."""
 
     @property
-    def pacer(self) -> RoundPacer:
-        """The time of the next round, and the number of missed deadlines."""
+    def participation(self) -> RoundParticipation | None:
+        """The sites' status in the round of ``plan``; None while there is no plan."""
+
+    @property
+    def has_released_leadership(self) -> bool:
+        """Whether this node opens no further round, because another node is to take over."""
 
     @property
     def announcer(self) -> Announcer:

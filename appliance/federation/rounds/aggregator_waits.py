@@ -2,7 +2,6 @@
 
 import math
 
-from appliance.common.absence_reasons import ABSENCE_TEXTS, format_names
 from appliance.common.ids import Monotonic
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.aggregator_state import (
@@ -10,7 +9,10 @@ from appliance.federation.rounds.aggregator_state import (
     RoundState,
 )
 from appliance.federation.rounds.aggregator_view import AggregatorView
-from appliance.federation.rounds.participation import STALL_TIMEOUT_S, RoundMembers
+from appliance.federation.rounds.round_texts import describe_obstacles, describe_training
+
+STALL_TIMEOUT_S = 15.0
+"""An exchange that makes no progress for this long gives way to another study's. It allows two attempts at a sum."""
 
 
 def wait_reason(aggregator: AggregatorView) -> WaitReason:
@@ -29,7 +31,8 @@ def _describe_wait(aggregator: AggregatorView) -> tuple[str, Monotonic | None]:
     """Return the text of the wait, and the time of its timeout or retry. That time is None or infinite if unset."""
     membership = aggregator.membership
     if current := aggregator.round_in(AggregatorPhase.COLLECTING):
-        return _describe_collection(current, membership), current.deadline
+        text = "" if current.collector is None else current.collector.describe_progress(current.participation)
+        return text + describe_obstacles(current.participation, membership), current.deadline
     if current := aggregator.round_in(AggregatorPhase.UNMASKING):
         return aggregator.phase.value, current.deadline
     if current := aggregator.round_in(AggregatorPhase.REPLICATING):
@@ -47,29 +50,17 @@ def _describe_wait(aggregator: AggregatorView) -> tuple[str, Monotonic | None]:
 
     if aggregator.phase is not AggregatorPhase.IDLE:
         return aggregator.phase.value, None
-    if aggregator.pacer.is_stopped:
-        return "waiting for another node to take over", aggregator.pacer.next_round_at
-    if aggregator.plan is None:
+    if aggregator.has_released_leadership:
+        return "waiting for another node to take over", None
+
+    round_ = aggregator.participation
+    if round_ is None:
         return "waiting for a study: p2pfl-node study list", None
-    return aggregator.phase.value, aggregator.pacer.next_round_at
-
-
-def _describe_collection(current: RoundState, membership: RoundMembers) -> str:
-    """Describe the progress of collecting updates, and what delays it."""
-    text = ""
-    if current.collector is not None:
-        text = current.collector.describe_progress(current)
-
-    if current.absent and not current.plan.has_fixed_sites:
-        text += f"; {format_names(current.absent)} can't train now"
-    if current.missed_deadlines:
-        noun = "deadlines" if current.missed_deadlines > 1 else "deadline"
-        text += f", below the quorum at {current.missed_deadlines} {noun}"
-
-    text += membership.describe_privacy_shortfall(current, current.received_count)
-    if returning := membership.returning_sites(current):
-        text += f"; it waits for {format_names(returning)} to return"
-    return text
+    if membership.now < round_.begins_at:
+        return "idle until the next round is due", round_.begins_at
+    if round_.due_since is not None:
+        return f"waiting to retry {round_.plan.name}", round_.exchange.failures.next_at
+    return describe_training(round_, membership) + describe_obstacles(round_, membership), round_.deadline
 
 
 def _describe_replication(current: RoundState, needed: int) -> str:
@@ -79,36 +70,21 @@ def _describe_replication(current: RoundState, needed: int) -> str:
 
 
 def stall_reason(aggregator: AggregatorView, now: Monotonic) -> str:
-    """Return the reason why the current study can't advance, if it is known; otherwise an empty string."""
-    if current := aggregator.round_in(AggregatorPhase.COLLECTING):
-        return _collection_stall_reason(current, aggregator.membership, now)
-    if aggregator.blocked_plan is None:
+    """Return why the aggregator's round should give way to another study's; empty while it makes progress."""
+    plan = aggregator.plan
+    if plan is None or aggregator.has_released_leadership:
         return ""
 
-    last_transfer_at = aggregator.transfer.last_active_at([aggregator.node])
-    waiting_since = max(aggregator.phase_since, last_transfer_at)
-    has_timed_out = now >= waiting_since + STALL_TIMEOUT_S
-    if has_timed_out and aggregator.fetcher.is_exhausted(aggregator.membership.live_peers):
+    membership = aggregator.membership
+    active_at = max(aggregator.phase_since, aggregator.transfer.last_active_at(membership.members))
+    silent_s = now - active_at
+    if aggregator.phase is AggregatorPhase.COLLECTING:
+        window_s = 0.0 if plan.uses_secagg else plan.study.delivery.window_s
+        return "its updates do not arrive" if silent_s >= STALL_TIMEOUT_S + window_s else ""
+    if aggregator.phase is AggregatorPhase.REPLICATING:
+        return "too few members store its result" if silent_s >= plan.study.rounds.deadline_s else ""
+
+    is_waiting_for_base = aggregator.can_switch_study and aggregator.blocked_plan is not None
+    if is_waiting_for_base and silent_s >= STALL_TIMEOUT_S and aggregator.fetcher.is_exhausted(membership.live_peers):
         return "no live node has its model"
     return ""
-
-
-def _collection_stall_reason(current: RoundState, membership: RoundMembers, now: Monotonic) -> str:
-    """Name the sites for lack of which a round has stalled. Return an empty string if it has not stalled."""
-    plan = current.plan
-    has_timed_out = current.missed_deadlines > 0 or now >= current.opened_at + STALL_TIMEOUT_S
-    may_stall = plan.has_fixed_sites or has_timed_out  # an analysis stalls as soon as it lacks a site
-    if not may_stall:
-        return ""
-    if not membership.lacks_sites(current, current.received_count, counts_outside_hours=False):
-        return ""
-
-    absent = membership.offline_members() | current.absent
-    missing_sites = []
-    for site, absence in absent.items():
-        if site not in plan.refused and plan.study.includes(site):
-            missing_sites.append(f"{site} ({ABSENCE_TEXTS[absence]})")
-
-    if not missing_sites:
-        return "it has too few sites"
-    return f"it lacks {format_names(missing_sites)}"

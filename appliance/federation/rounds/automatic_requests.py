@@ -1,23 +1,22 @@
 """The requests that a node submits without an operator: approvals, and the end of a study that can't continue."""
 
 import hashlib
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection, Iterable, Set
 
 from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import SubmitRequest
-from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.rounds.participation import RoundParticipation
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
-from appliance.protocol.messages import RoundAnnouncement
-from appliance.protocol.model_metadata import TRAINING_ROUND
+from appliance.protocol.model_metadata import TRAINING_ROUND, GlobalModel
 from appliance.protocol.operator_requests import (
     SetApproval,
     SetStudyState,
 )
 
 SPENT_DELAY_S = 15.0
-"""The time before a spent budget ends a study. A round's first announcements may have another study's absences."""
+"""The time before a spent budget ends a study, in which the other sites can report theirs."""
 _REQUEST_ID_BYTES = 16
 
 
@@ -70,16 +69,26 @@ class AutoApprover:
 
 
 class DisagreementReporter:
-    """Stops an analysis whose sites ask different questions. Only the leader sees that, and nobody verifies it."""
+    """Stops an analysis whose sites ask different questions. The leader asks, and nobody verifies it."""
 
     def __init__(self, node: NodeName) -> None:
         self._node = node
         self._retry = Backoff(initial_s=1.0, max_s=10.0)
 
-    def poll(self, plan: RoundPlan, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
-        """Return the request that stops the analysis and names the ``differing`` sites, if an attempt is due."""
-        request_id = derive_request_id(f"{self._node} {plan.base} {plan.round} stop")
-        change = SetStudyState(study=plan.study.name, to="stop", differing=differing)
+    def poll(
+        self, rounds: Iterable[RoundParticipation], members: Collection[NodeName], now: Monotonic
+    ) -> list[SubmitRequest]:
+        """Return the request that stops the first such analysis and names the differing sites, if it is due."""
+        for round_ in rounds:
+            if round_.questions and round_.plan.head is not None:
+                differing = round_.differing_sites(round_.plan.required_cohort(members) or ())
+                if differing:
+                    return self._request_stop(round_.plan.head, differing, now)
+        return []
+
+    def _request_stop(self, head: GlobalModel, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
+        request_id = derive_request_id(f"{self._node} {head.digest} {head.round} stop")
+        change = SetStudyState(study=head.study, to="stop", differing=differing)
         if not self._retry.try_attempt(request_id, now):
             return []
         return [SubmitRequest(id=request_id, change=change)]
@@ -94,34 +103,38 @@ class SpentBudgetReporter:
 
     def __init__(self, node: NodeName) -> None:
         self._node = node
-        self._retry = Backoff(initial_s=1.0, max_s=10.0)
-        self._blocked_round = ""
-        self._blocked_since = 0.0
+        self._retries: dict[RoundParticipation, Backoff] = {}
+        """For each round that lacks such sites, the backoff of its request."""
 
     def poll(
-        self, studies: Studies, announcement: RoundAnnouncement | None, members: Collection[NodeName], now: Monotonic
+        self, studies: Studies, rounds: Iterable[RoundParticipation], members: Collection[NodeName], now: Monotonic
     ) -> list[SubmitRequest]:
-        """Return the request that stops the study, if it is due. Call this only while this site's budget is spent."""
-        if announcement is None or announcement.round != studies.next_round or announcement.kind != TRAINING_ROUND:
-            return []
-        state = studies.by_name.get(announcement.study)
-        if state is None or state.state != "open" or not state.study.is_private_script:
-            return []
-        if not state.trained_rounds:  # there is no model to end with, and an operator may yet raise a dataset's limit
-            return []
+        """Return the requests that are due."""
+        earlier_retries = self._retries
+        self._retries = {}
+        requests = []
+        for round_ in rounds:
+            state = studies.by_name[round_.study]
+            spent = tuple(sorted(site for site, absence in round_.absent.items() if absence == "privacy"))
+            if spent[:1] != (self._node,) or not _may_end(state) or can_close_without(spent, studies, state, members):
+                continue
 
-        spent = tuple(sorted(site for site, absence in announcement.absent.items() if absence == "privacy"))
-        if spent[:1] != (self._node,):
-            return []
-        if can_close_without(spent, studies, state, members):
-            return []
+            retry = earlier_retries.get(round_)
+            if retry is None:
+                retry = Backoff(initial_s=1.0, max_s=10.0)
+                retry.postpone(Monotonic(now + SPENT_DELAY_S))
+            self._retries[round_] = retry
+            if not retry.is_due(now):
+                continue
 
-        subject = f"{self._node} {state.digest} {state.started_at} {announcement.round} spent"
-        if subject != self._blocked_round:
-            self._blocked_round = subject
-            self._blocked_since = now
-        if now < self._blocked_since + SPENT_DELAY_S or not self._retry.try_attempt(subject, now):
-            return []
+            retry.record_attempt(now)
+            subject = f"{self._node} {state.digest} {state.started_at} {state.trained_rounds} spent"
+            change = SetStudyState(study=round_.study, to="stop", digest=state.digest, spent=spent)
+            requests.append(SubmitRequest(id=derive_request_id(subject), change=change))
+        return requests
 
-        change = SetStudyState(study=state.study.name, to="stop", digest=state.digest, spent=spent)
-        return [SubmitRequest(id=derive_request_id(subject), change=change)]
+
+def _may_end(state: StudyState) -> bool:
+    """Return False without a trained model to end with, because an operator may yet raise a dataset's limit."""
+    is_training = state.state == "open" and state.next_round_kind == TRAINING_ROUND
+    return is_training and state.study.is_private_script and state.trained_rounds > 0

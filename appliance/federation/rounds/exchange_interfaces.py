@@ -14,8 +14,8 @@ from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName, 
 from appliance.common.timing import TransferActivity
 from appliance.federation.rounds.actions import AggregatorAction, ParticipantAction
 from appliance.federation.rounds.participant_state import ParticipantPhase
-from appliance.federation.rounds.participation import RoundMembers, RoundParticipation
-from appliance.federation.studies.round_plan import RoundPlan
+from appliance.federation.rounds.participation import RoundParticipation
+from appliance.federation.rounds.round_members import RoundMembers
 from appliance.protocol.messages import RoundAnnouncement, SealingParameters
 from appliance.protocol.model_metadata import SampleTotal, SiteReport
 from appliance.protocol.secagg_messages import Cohort
@@ -103,9 +103,8 @@ class UpdateCollector(Protocol):
     def handle_event(self, event: CollectorEvent, now: Monotonic, /, *, is_open: bool) -> list[AggregatorAction]:
         """Handle an event of this exchange. ``is_open`` indicates whether the round still accepts updates."""
 
-    @property
-    def admits_late_sites(self) -> bool:
-        """Whether the round can still wait for a site that is training."""
+    def expected_count(self, round_: RoundParticipation) -> int:
+        """Return the number of updates that the round expects."""
 
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Perform any steps that are due, and return the state of the collection."""
@@ -117,7 +116,7 @@ class UpdateCollector(Protocol):
         """Describe the progress of the collection, for operators."""
 
 
-CollectorFactory = Callable[[RoundPlan, LeaderContext], UpdateCollector]
+CollectorFactory = Callable[[RoundParticipation, LeaderContext], UpdateCollector]
 """Creates the collector for a study's next round, for the exchange that the study uses."""
 
 
@@ -180,13 +179,10 @@ class UpdateSubmitter(Protocol):
     def reset(self) -> None:
         """Clear the submission state, after a leader change or when the pending update is discarded."""
 
-    def prepare(self, announcement: RoundAnnouncement, now: Monotonic, /) -> list[ParticipantAction]:
-        """Obtain what the submission will need, such as a blind token. Called repeatedly while the round is open."""
-
     def needs_base(self, announcement: RoundAnnouncement) -> bool:
         """Return whether submitting the update requires the base model on this node."""
 
-    def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
+    def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic, /) -> SubmissionResult:
         """Perform any steps that are due to submit the pending update to the open round."""
 
     def handle_event(self, event: SubmitterEvent, pending: FinishedUpdate | None, /) -> list[ParticipantAction]:

@@ -4,26 +4,28 @@ The site is absent from that round. If the round can't close without it, it trai
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, Version
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.rounds.automatic_requests import can_close_without, derive_request_id
+from appliance.federation.rounds.participation import RoundParticipation
+from appliance.federation.rounds.round_members import RoundMembers
+from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
-from appliance.protocol.messages import RoundAnnouncement
 from appliance.protocol.operator_requests import SetStudyState
 
 MAX_ATTEMPTS = 3
 """How often a site trains on one model without a step, before the study pauses."""
 PAUSE_DELAY_S = 5.0
-"""The time for the other sites without a step to announce that they train again."""
+"""The time for the other sites without a step to report that they train again."""
 
 
 @dataclass(slots=True)
 class _Attempts:
-    """A site's attempts without a step on one model. A round's number changes if studies take turns."""
+    """A site's attempts without a step on one model. A round's number changes if other studies commit."""
 
     base: tuple[Version, Digest]
     count: int = 0
@@ -40,17 +42,17 @@ class SteplessRounds:
     def __init__(self) -> None:
         self._by_study: dict[StudyName, _Attempts] = {}
 
-    def record(self, announcement: RoundAnnouncement, now: Monotonic) -> None:
-        """Record that training for the announced round took no step."""
-        attempts = self._find(announcement) or _Attempts(base=_base_of(announcement))
+    def record(self, plan: RoundPlan, now: Monotonic) -> None:
+        """Record that training for a plan's round took no step."""
+        attempts = self._find(plan) or _Attempts(base=_base_of(plan))
         attempts.count += 1
         attempts.ended_at = now
         attempts.is_repeat_due = False
-        self._by_study[announcement.study] = attempts
+        self._by_study[plan.study.name] = attempts
 
-    def is_absent(self, announcement: RoundAnnouncement) -> bool:
-        """Return whether this site took no step in the announced round, and is not to train again."""
-        attempts = self._find(announcement)
+    def is_absent(self, plan: RoundPlan) -> bool:
+        """Return whether this site took no step in a plan's round, and is not to train again."""
+        attempts = self._find(plan)
         return attempts is not None and not attempts.is_repeat_due
 
     def forget(self, study: StudyName) -> None:
@@ -60,26 +62,34 @@ class SteplessRounds:
         self,
         node: NodeName,
         studies: Studies,
-        announcement: RoundAnnouncement | None,
-        members: Collection[NodeName],
+        rounds: Iterable[RoundParticipation],
+        membership: RoundMembers,
         now: Monotonic,
     ) -> list[SubmitRequest]:
-        """Allow a repeat if the open round needs this site, or return the request that pauses the study."""
+        """Allow a repeat of each round that needs this site, or return the request that pauses its study."""
         self._follow_states(studies)
-        if announcement is None or announcement.round != studies.next_round:
-            return []
-        attempts = self._find(announcement)
+        requests = []
+        for round_ in rounds:
+            if round_.study in self._by_study:
+                requests += self._poll_round(node, studies, round_, membership, now)
+        return requests
+
+    def _poll_round(
+        self, node: NodeName, studies: Studies, round_: RoundParticipation, membership: RoundMembers, now: Monotonic
+    ) -> list[SubmitRequest]:
+        attempts = self._find(round_.plan)
         if attempts is None or attempts.is_repeat_due or attempts.has_paused:
             return []
 
-        state = studies.by_name[announcement.study]
+        state = studies.by_name[round_.study]
+        members = membership.sites
         if attempts.count < MAX_ATTEMPTS:
-            absent = {node, *announcement.absent}
+            absent = {node, *membership.absent(round_)}
             attempts.is_repeat_due = not can_close_without(absent, studies, state, members)
             return []
 
         # The study does not pause while the return of another site would let it continue.
-        stepless = {node} | {site for site, absence in announcement.absent.items() if absence == "no-step"}
+        stepless = {node} | {site for site, absence in round_.absent.items() if absence == "no-step"}
         if can_close_without(stepless, studies, state, members):
             attempts.blocked_since = math.inf
             return []
@@ -104,12 +114,12 @@ class SteplessRounds:
             elif attempts.has_paused:
                 self.forget(name)
 
-    def _find(self, announcement: RoundAnnouncement) -> _Attempts | None:
-        attempts = self._by_study.get(announcement.study)
-        if attempts is None or attempts.base != _base_of(announcement):
+    def _find(self, plan: RoundPlan) -> _Attempts | None:
+        attempts = self._by_study.get(plan.study.name)
+        if attempts is None or attempts.base != _base_of(plan):
             return None
         return attempts
 
 
-def _base_of(announcement: RoundAnnouncement) -> tuple[Version, Digest]:
-    return announcement.base_version, announcement.base
+def _base_of(plan: RoundPlan) -> tuple[Version, Digest]:
+    return plan.version(is_rollback=False), plan.base

@@ -1,6 +1,6 @@
 """The aggregator's side of the sealed exchange: issues blind tokens and accepts one anonymous update per token."""
 
-from appliance.common.absence_reasons import Absence, format_training_progress
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Monotonic, NodeName
 from appliance.federation.rounds.actions import AggregatorAction
 from appliance.federation.rounds.exchange_interfaces import (
@@ -20,7 +20,6 @@ from appliance.federation.sealed.actions import (
     TokenRequested,
     UpdateDecrypted,
 )
-from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import SealingParameters
 from appliance.protocol.model_metadata import TRAINING_ROUND, Encoding, SampleTotal
 from appliance.protocol.secagg_messages import Cohort
@@ -36,7 +35,8 @@ class SealedCollector:
 
     cohort: Cohort | None = None
 
-    def __init__(self, plan: RoundPlan, context: LeaderContext) -> None:
+    def __init__(self, round_: RoundParticipation, context: LeaderContext) -> None:
+        plan = round_.plan
         self._plan = plan
         self._context = context
 
@@ -44,6 +44,9 @@ class SealedCollector:
         self._window_s = plan.study.delivery.window_s
         self._delivery_allowed = self._window_s == 0
         self._should_announce = False
+        self._opened_at = context.membership.now
+        self._senders = context.membership.available(round_) & round_.finished
+        self._token_holders: set[NodeName] = set()
 
         self.accepted: dict[bytes, int] = {}
         self._update_ids: dict[bytes, bytes] = {}
@@ -62,10 +65,10 @@ class SealedCollector:
             encoding = self._plan.study.delivery.compression
         return SealingParameters(token_key=self._token_key, deliver=self._delivery_allowed, encoding=encoding)
 
-    @property
-    def admits_late_sites(self) -> bool:
-        """False once the held updates are being delivered: an update that arrived after them would not be anonymous."""
-        return self._window_s == 0 or not self._delivery_allowed
+    def expected_count(self, round_: RoundParticipation) -> int:
+        """Return the number of senders that are expected, or of updates received: a sender may have gone offline."""
+        expected = self._senders & self._context.membership.expected_sites(round_)
+        return max(len(expected), self.received_count)
 
     @property
     def accepted_count(self) -> int:
@@ -93,7 +96,8 @@ class SealedCollector:
                 self._token_key = token_key
                 self._should_announce = True
             case TokenRequested(member, blinded) if is_open:
-                if self._token_key and self._plan.study.includes(member):
+                if self._token_key and member in self._senders:
+                    self._token_holders.add(member)
                     return [SignToken(member=member, blinded=blinded)]
             case UpdateDecrypted():
                 return self._handle_update(event, is_open=is_open)
@@ -135,23 +139,27 @@ class SealedCollector:
         return update.rejection
 
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
-        """Let sites send their updates once all have trained or the deadline is near; check if the round can close."""
+        """Let the sites send their updates once they have their tokens, and check if the round can close."""
         membership = self._context.membership
-        if not self._delivery_allowed:
-            is_past_cutoff = now >= round_.training_cutoff(self._window_s)
-            if is_past_cutoff or not membership.still_training(round_):
+        # An update that arrived after the others would not be anonymous. Without a random delay, none is.
+        if not self._delivery_allowed or not self._window_s:
+            self._senders |= membership.available(round_) & round_.finished
+        if self._token_key and not self._delivery_allowed:
+            if self._token_holders >= self._senders or now >= self._opened_at + REPLY_TIMEOUT_S:
                 self._delivery_allowed = True
                 self._should_announce = True
+                round_.postpone(now + round_.delivery_s)
+
         should_announce = self._should_announce
         self._should_announce = False
 
-        all_responded = self.received_count >= membership.expected_updates(round_, self.received_count)
+        all_responded = self.received_count >= self.expected_count(round_)
         # Delivery may begin just before the deadline, so the updates that are arriving then are waited for.
         deadline = self._context.transfer.extend(round_.deadline, REPLY_TIMEOUT_S, [self._context.node])
         is_overdue = now >= deadline
         may_close = all_responded or is_overdue
 
-        if self.accepted_count >= membership.updates_needed and may_close:
+        if self.accepted_count >= self._plan.updates_needed(membership.sites) and may_close:
             outcome = CollectionOutcome.ENOUGH
         elif is_overdue:
             outcome = CollectionOutcome.TOO_FEW
@@ -169,13 +177,13 @@ class SealedCollector:
         sites = membership.recorded_sites(self._plan)
         missing_count = len(sites) - self.received_count
 
-        unfinished = sites - round_.finished
+        unfinished = sites - self._senders
         unreachable = {site: reason for site, reason in membership.offline_members().items() if site in sites}
         unreachable_unfinished = {site: reason for site, reason in unreachable.items() if site in unfinished}
         late: dict[NodeName, Absence] = dict.fromkeys(unfinished, "late")
 
         absent: dict[NodeName, Absence] = {}
-        for group in (round_.absent, unreachable_unfinished, unreachable, late):
+        for group in (membership.unable_sites(round_), unreachable_unfinished, unreachable, late):
             candidates = {member: reason for member, reason in group.items() if member not in absent}
             if len(absent) + len(candidates) > missing_count:
                 break
@@ -185,10 +193,7 @@ class SealedCollector:
     def describe_progress(self, round_: RoundParticipation) -> str:
         """Describe the round's progress for status output."""
         membership = self._context.membership
-        expected = membership.expected_updates(round_, self.received_count)
-        if not self._delivery_allowed:
-            progress = format_training_progress(expected, membership.still_training(round_), self._plan.kind)
-            return f"{self._plan.name}: {progress}"
-
-        count = f"{self.accepted_count} of {expected} (quorum {membership.updates_needed})"
+        expected = self.expected_count(round_)
+        needed = self._plan.updates_needed(membership.sites)
+        count = f"{self.accepted_count} of {expected} (quorum {needed})"
         return f"waiting for updates of {self._plan.name}: {count}"

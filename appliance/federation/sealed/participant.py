@@ -3,10 +3,9 @@
 These are steps S1 to S4 of Behera et al. (docs/internals/protocol.md, section 4).
 """
 
-from appliance.common.absence_reasons import format_training_progress
 from appliance.common.ids import Monotonic
 from appliance.common.timing import Backoff, TransferActivity
-from appliance.federation.rounds.actions import LogMessage, ParticipantAction, SendToLeader
+from appliance.federation.rounds.actions import LogMessage, ParticipantAction
 from appliance.federation.rounds.exchange_interfaces import (
     REPLY_TIMEOUT_S,
     FinishedUpdate,
@@ -16,7 +15,7 @@ from appliance.federation.rounds.exchange_interfaces import (
 )
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.federation.sealed.actions import ReceiptReceived, RequestToken, SendUpdate, TokenReceived
-from appliance.protocol.messages import RoundAnnouncement, SealingParameters, UpdateReady
+from appliance.protocol.messages import RoundAnnouncement, SealingParameters
 from appliance.protocol.study import Study
 
 
@@ -29,7 +28,6 @@ class SealedSubmitter:
         self._receipt: ReceiptReceived | None = None
         self._token_key = b""
         self._token_retry = Backoff(initial_s=1.0, max_s=10.0)
-        self._ready_retry = Backoff(initial_s=REPLY_TIMEOUT_S, max_s=30.0)
         self._delivery_retry = Backoff(initial_s=REPLY_TIMEOUT_S, max_s=30.0, transfer=transfer)
 
     @property
@@ -46,11 +44,8 @@ class SealedSubmitter:
         """Discard the receipt."""
         self._receipt = None
 
-    def prepare(self, announcement: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
-        """Request the round's blind token at once, so that the request's timing reveals nothing about training."""
+    def _request_token(self, announcement: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
         key = _sealing_parameters(announcement).token_key
-        if self._token_key == key:
-            return []  # this node already has the round's token
         if not self._token_retry.try_attempt(key, now):
             return []
 
@@ -65,7 +60,7 @@ class SealedSubmitter:
         return _sealing_parameters(announcement).encoding != "float32"
 
     def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
-        """Report that training has finished, and send or resend the update once delivery is allowed."""
+        """Request a token, and send or resend the update once delivery is allowed."""
         announcement = round_.announcement
         sealing = _sealing_parameters(announcement)
         receipt = self._current_receipt(announcement)
@@ -73,19 +68,13 @@ class SealedSubmitter:
             phase = ParticipantPhase.DELIVERED if receipt.accepted else ParticipantPhase.REJECTED
             return SubmissionResult(phase)
         if self._token_key != sealing.token_key:
-            return SubmissionResult(ParticipantPhase.AWAITING_TOKEN)
+            return SubmissionResult(ParticipantPhase.AWAITING_TOKEN, self._request_token(announcement, now))
+
+        if not sealing.deliver:
+            return SubmissionResult(ParticipantPhase.FINISHED)
 
         retry_target = (pending.update_id, announcement.key_id)
         actions: list[ParticipantAction] = []
-        # Report "training finished" while the aggregator is holding updates back. Also do so if there is no random
-        # delay, because the update's arrival time then reveals the same.
-        should_report = not sealing.deliver or self._window_s == 0
-        if should_report and self._ready_retry.try_attempt(retry_target, now):
-            ready = UpdateReady(term=announcement.term, round=announcement.round, epsilon=pending.epsilon)
-            actions.append(SendToLeader(to=announcement.leader, message=ready))
-        if not sealing.deliver:
-            return SubmissionResult(phase=ParticipantPhase.FINISHED, actions=actions)
-
         if self._delivery_retry.try_attempt(retry_target, now):
             # Limit the random delay to half the remaining time, and leave the rest for the transfer.
             remaining_s = max(0.0, round_.deadline - now)
@@ -126,8 +115,7 @@ class SealedSubmitter:
             case ParticipantPhase.AWAITING_TOKEN:
                 return phase.value, self._token_retry.next_at
             case ParticipantPhase.FINISHED:
-                text = format_training_progress(announcement.expected, announcement.training, announcement.kind)
-                return f"{round_.name}: {text}", round_.deadline
+                return f"{round_.name}: {phase.value}", round_.deadline
             case ParticipantPhase.DELIVERING:
                 attempts = self._delivery_retry.attempts
                 times = "once" if attempts == 1 else f"{attempts} times"

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from appliance.common.ids import NodeName
 from appliance.federation.rounds.actions import Action, Aggregate
 from appliance.federation.secagg.aggregator_handler import SecAggAggregatorHandler
-from appliance.federation.secagg.participant import PrepareReport
 from appliance.federation.secagg.participant_handler import SecAggParticipantHandler
 from appliance.federation.secagg.shard_handler import ShardHandler
 from appliance.protocol.secagg_messages import (
@@ -46,9 +45,6 @@ class SecAggExchange:
 
     def try_execute(self, action: Action) -> bool:
         """Execute an action if it belongs to secure aggregation, and return whether it does."""
-        if isinstance(action, PrepareReport):
-            self.participant.prepare_report(action.update)
-            return True
         if isinstance(action, Aggregate) and self.aggregator.handles_round(action.round):
             self.aggregator.sum_updates(action)
             return True

@@ -114,9 +114,9 @@ def _advance(context: Context, entry: Entry) -> Context:
             studies.upgrade(upgrade)
         case MaskedSum() as masked_sum:
             studies.apply_masked_sum(masked_sum)
-            local = replace(local, waited_s=0.0)
+            local = replace(local, waited_s={})
         case GlobalModel() as model:
             studies.copy_lineage(model.study)
             studies.apply_model(model)
-            local = replace(local, waited_s=0.0)
+            local = replace(local, waited_s={})
     return replace(context, studies=studies, local=local)

@@ -9,6 +9,7 @@ from appliance.common.absence_reasons import Absence, format_names
 from appliance.common.data_problems import TABLE_FAILURES
 from appliance.common.ids import NodeName
 from appliance.common.problems import studies as table
+from appliance.federation.studies import runnable
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.problem_views import report
 from appliance.node.status.study_findings import pause_problems
@@ -48,7 +49,7 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
     progress = state.progress.analysis
     is_open = state.state == "open"
     names = state.sites(core.aggregator.membership.sites)
-    needed = core.scheduler.sites_needed(state)
+    needed = runnable.sites_needed(state, core.membership.sites)
 
     round_sites = context.sites if is_open else {}
     sites = study_sites(names, round_sites, is_current=state is context.current)
@@ -64,14 +65,15 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
         wait = _Wait(UPGRADE_PHRASE)
     elif needed > len(names):
         wait = _Wait(f"waiting for more sites: it needs {needed}, but the cluster has {len(names)}")
-    elif missing_approvals := core.scheduler.missing_approvals(state):
+    elif missing_approvals := runnable.missing_approvals(state, core.membership.sites):
         approvals = needed - missing_approvals
         wait = _Wait(f"waiting for approvals: it has {approvals} of {needed}")
     else:
         if state is context.current:
             phase = "training"
         sites |= _unready_sites(state, sites, nodes)
-        absences = core.analysis_absences.get(state.digest, {})
+        round_ = core.board.rounds.get(state.study.name)
+        absences = {} if round_ is None else core.membership.absent(round_)
         wait = _describe_wait(state, sites, context.current, absences)
         if conflict := find_conflict(context, state):
             holder, phrase = conflict

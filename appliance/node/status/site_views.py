@@ -7,11 +7,12 @@ from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
 from appliance.common.data_problems import TABLE_FAILURES, is_failure
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
+from appliance.federation.rounds.participation import RoundParticipation
 from appliance.federation.studies.index import find_latest_training
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
-from appliance.protocol.messages import RoundAnnouncement, SiteProblem, SiteReadiness
+from appliance.protocol.messages import SiteProblem, SiteReadiness
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.studies import SiteView
 
@@ -32,7 +33,7 @@ def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
 
     trained = core.studies.latest_training
     if trained is not None and trained.state == "finished":  # it may have used the interval of another study
-        return find_latest_training(core.scheduler.runnable(core.studies)) or trained
+        return find_latest_training(list(core.studies.select(core.board.rounds).values())) or trained
     return trained
 
 
@@ -54,16 +55,16 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
 
     Between rounds, use the absences of the last round, updated with the members' later reports.
     """
-    announcement = core.participant.round_announcement
     current = current_state(core, peers)
-    if current is not None and current.state == "finished":
-        announcement = None  # no message ends the round of a study that was stopped
+    round_ = None if current is None else core.board.rounds.get(current.study.name)
+    if round_ is not None and (core.leader is None or core.membership.now < round_.begins_at):
+        round_ = None
 
     # Each of the following steps overrides the earlier steps.
     peer_states = peers.states()
-    views = _announced_views((core.node, *peer_states), announcement)
+    views = _working_views(core, (core.node, *peer_states), round_)
 
-    absent = _round_absences(core, peers, nodes, current, announcement)
+    absent = _round_absences(core, peers, nodes, current, round_)
     for member in absent.keys() & views.keys():
         has_refused = current is not None and current.approvals.get(member) is False
         if has_refused:
@@ -88,13 +89,15 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
     return dict(sorted(views.items()))
 
 
-def _announced_views(members: Collection[NodeName], announcement: RoundAnnouncement | None) -> dict[NodeName, SiteView]:
+def _working_views(
+    core: NodeCore, members: Collection[NodeName], round_: RoundParticipation | None
+) -> dict[NodeName, SiteView]:
     """Return each member's state as if no member were absent."""
-    if announcement is None:
+    if round_ is None:
         return dict.fromkeys(members, SiteView("waiting"))
 
     views = dict.fromkeys(members, SiteView("finished"))
-    for member in announcement.training:
+    for member in core.membership.still_training(round_):
         if member in views:
             views[member] = SiteView("training")
     return views
@@ -105,17 +108,17 @@ def _round_absences(
     peers: PeerLiveness,
     nodes: Mapping[NodeName, NodeView],
     current: StudyState | None,
-    announcement: RoundAnnouncement | None,
+    round_: RoundParticipation | None,
 ) -> dict[NodeName, Absence]:
     """Return the sites that are absent from the open round or, between rounds, would be absent from the next round."""
     absent: dict[NodeName, Absence] = {}
-    if announcement is not None:
-        absent.update(announcement.absent)
+    if round_ is not None:
+        absent.update(core.membership.absent(round_))
         absent.update(unable_to_train(peers.live, nodes))
     if current is None or current.state != "open":
         return absent
 
-    if announcement is None and current.lineage.head is not None:
+    if round_ is None and current.lineage.head is not None:
         last_absent = {} if current.study.kind.needs_all_sites else current.lineage.head.absent
         absent = _current_absences(last_absent, up={core.node, *peers.live}, nodes=nodes)
 

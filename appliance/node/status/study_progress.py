@@ -8,7 +8,7 @@ from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.absence_reasons import SiteAbsence, format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
-from appliance.federation.rounds.turn_conflicts import TurnConflicts
+from appliance.federation.studies import runnable
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.node.status.formatting import MAX_NAMED_STUDIES, pause_command, with_privacy
 from appliance.sdk.views.studies import SiteView, SlowRoundView, StallView, StudyPhase, StudyView
@@ -34,7 +34,6 @@ class StudyContext(NamedTuple):
         current: the study whose turn it is.
         sites: each member's state in the round of the current study.
         queue: the approved open studies that wait for their turn to train, in the scheduler's order.
-        conflicts: what prevents turns with the studies in ``queue``.
         is_upgrade_blocked: whether the studies wait for an upgrade that the leader can't commit by itself yet.
     """
 
@@ -43,7 +42,6 @@ class StudyContext(NamedTuple):
     current: StudyState | None
     sites: dict[NodeName, SiteView]
     queue: list[StudyState]
-    conflicts: TurnConflicts
     origins: Mapping[StudyName, Origin]
     stalls: Mapping[StudyName, StallView]
     slow_rounds: Mapping[StudyName, SlowRoundView | None]
@@ -71,8 +69,8 @@ def base_view(
     core = context.core
     name = state.study.name
     is_open = state.state == "open"
-    missing_approvals = core.scheduler.missing_approvals(state) if is_open else 0
-    sites_needed = core.scheduler.sites_needed(state)
+    missing_approvals = runnable.missing_approvals(state, core.membership.sites) if is_open else 0
+    sites_needed = runnable.sites_needed(state, core.membership.sites)
 
     present = core.aggregator.membership.sites
     awaits_approval = False
@@ -156,7 +154,7 @@ def lacks_sites(core: NodeCore, state: StudyState, round_sites: Mapping[NodeName
     unable = [site for site, view in round_sites.items() if view.absence in SITE_WIDE_REASONS]
     if not unable:
         return False
-    return not core.scheduler.can_advance(core.studies, state, unable)
+    return not runnable.can_advance(core.studies, state, core.membership.sites, unable)
 
 
 def describe_queue(ahead: Sequence[StudyState]) -> str:
@@ -185,10 +183,7 @@ def describe_queue(ahead: Sequence[StudyState]) -> str:
 def find_conflict(context: StudyContext, state: StudyState) -> tuple[StudyState, str] | None:
     """Return the study with which ``state`` can't take turns, and the phrase that says why; None if there is none."""
     core = context.core
-    is_in_round = state is context.current and core.participant.round_announcement is not None
-    if is_in_round:
-        return None
-    conflict = context.conflicts.find(state)
+    conflict = core.board.conflicts.get(state.study.name)
     if conflict is None:
         return None
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from appliance.common.ids import Monotonic, NodeName, StudyName
-from appliance.federation.rounds.participation import STALL_TIMEOUT_S
+from appliance.federation.rounds.aggregator_waits import STALL_TIMEOUT_S
 from appliance.node.status.formatting import active_or_first_study, has_approvals
 from appliance.node.status.stall_detection import is_transferring, max_transfer_s
 from appliance.protocol.settings import Rounds

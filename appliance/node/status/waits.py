@@ -7,8 +7,8 @@ from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.core import NodeCore
-from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.node.status.cluster_health import QuorumCount
+from appliance.node.status.participant_waits import participant_wait
 from appliance.node.status.peer_liveness import PeerLiveness
 from appliance.sdk.views.status import WaitingView
 
@@ -28,7 +28,7 @@ def current_waits(core: NodeCore, peers: PeerLiveness, now: Monotonic) -> list[t
 
     if core.is_leading and core.aggregator.phase is not AggregatorPhase.AGGREGATING:
         waits.append(("aggregator", _aggregator_wait(core, down_text)))
-    waits.append(("participant", core.participant.wait_reason))
+    waits.append(("participant", participant_wait(core, now)))
     return waits
 
 
@@ -61,12 +61,11 @@ def usual_waits_s(core: NodeCore) -> dict[Component, float]:
     recent_durations = [model.duration_s for model in core.lineage.models[-_RECENT_ROUNDS:]]
     round_s = 2 * max(recent_durations, default=0.0)
 
-    is_aggregator_idle = core.aggregator.phase is AggregatorPhase.IDLE
-    is_participant_idle = core.participant.phase is ParticipantPhase.NO_ROUND
+    is_resting = any(core.membership.now < round_.begins_at for round_ in core.board.active)
     return {
         "node": 0.0,
-        "aggregator": interval_s if is_aggregator_idle else round_s,
-        "participant": interval_s if is_participant_idle else round_s,
+        "aggregator": interval_s if is_resting else round_s,
+        "participant": interval_s if is_resting else round_s,
     }
 
 

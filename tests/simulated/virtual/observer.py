@@ -130,29 +130,30 @@ class Observer:
         accepts_all = node._config.studies.accept == "all"
         store = jobs.store_update
         has_ended = node._core._has_ended_here
-        batch_s = 0.0
-        job = None
+        batch_seconds: dict[StudyName, float] = {}
+        runs: dict[StudyName, tuple[Round, Digest]] = {}
         interrupted_at: dict[object, float] = {}
-        resumes_after = 0.0
+        resumes_after: dict[StudyName, float] = {}
 
         def watched_train(assignment: Assignment, *arguments: Any) -> Any:
-            nonlocal batch_s, job
             order = assignment.order
             assert order.base is not None
             state = node._core.studies.by_name.get(order.study.name)
             earlier = [entry.round for entry in state.lineage.entries if entry.round < order.round] if state else []
             job = max(earlier, default=order.round), order.base
+            runs[order.study.name] = job
             is_new = self.finished.get(name, {}).get(order.study.name) != job
             self._expect(is_new, f"invariant 5: {name} repeats a finished training run: {job}")
             self.trained.append((name, order.round, order.base))
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
+            batch_seconds[order.study.name] = batch_s
             if random.random() < self.failure_rate:
                 raise OperatorError("injected training failure")
             return train(assignment, *arguments)
 
         def watched_store(*arguments: Any) -> FinishedUpdate:
             finished = store(*arguments)
-            self.finished.setdefault(name, {})[finished.study] = job
+            self.finished.setdefault(name, {})[finished.study] = runs[finished.study]
             return finished
 
         def watched_end(study: StudyName) -> bool:
@@ -162,19 +163,18 @@ class Observer:
             return has_ended(study)
 
         def watched_do(session: Session, assignment: Assignment) -> Any:
-            nonlocal resumes_after
             study = assignment.order.study
             may_use_data = accepts_all or (name, study.digest) in self.approvals
             self._expect(may_use_data, f"invariant 11: {name} works for {study.name}, which it has not approved")
-            resumes_after = 0.0
+            resumes_after.pop(study.name, None)
             if not self.checks_resumption or assignment.order.kind != "train" or study.task.has_trees:
                 return do(session, assignment)
 
-            run = job, session.trainer.config_digest
-            resumes_after = interrupted_at.pop(run, 0.0)
+            run = runs[study.name], session.trainer.config_digest
+            resumes_after[study.name] = interrupted_at.pop(run, 0.0)
             result = do(session, assignment)
             if result is None and assignment.fraction_done < 1:
-                interrupted_at[run] = assignment.fraction_done or resumes_after
+                interrupted_at[run] = assignment.fraction_done or resumes_after[study.name]
             return result
 
         def watched_save(update: PendingUpdate, weights: Digest) -> None:
@@ -182,7 +182,10 @@ class Observer:
             save(update, weights)
 
         def after_batch(assignment: Assignment) -> None:
-            is_repeated = 0 < assignment.fraction_done <= resumes_after and name not in self.failed_writers
+            study = assignment.order.study.name
+            batch_s = batch_seconds.get(study, 0.0)
+            is_repeated = 0 < assignment.fraction_done <= resumes_after.get(study, 0.0)
+            is_repeated = is_repeated and name not in self.failed_writers
             self._expect(not is_repeated, f"{name} repeats the mini-batches of an interrupted run")
             virtual_sleep(batch_s)
             is_due = assignment.is_done or _within_training_hours(node, MAX_PAUSE_DELAY_S + batch_s)

@@ -102,7 +102,7 @@ class VirtualWorker:
     def __init__(self, name: str, *, random: Random) -> None:
         self._loop = asyncio.get_running_loop()
         self._random = random
-        self._may_wait = name == "participant"
+        self._may_wait = name != "aggregator"
         self._jobs: list[Callable[[], None]] = []
         self._job: _Job | None = None
         self._closed = False
