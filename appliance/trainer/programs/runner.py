@@ -374,8 +374,10 @@ class ProgramRunner:
         if is_displaced and self._must_yield(program, info, state, unneeded_s):
             return _Outcome.YIELDED
 
-        grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
-        is_paused_while_hung = hangs.is_hung and state is LocalStudyState.INACTIVE
+        is_paused = state is LocalStudyState.INACTIVE
+        is_switching = is_open or (is_paused and is_displaced)
+        grace_s = SWITCH_GRACE_S if is_switching else EXIT_GRACE_S
+        is_paused_while_hung = is_paused and hangs.is_hung
         if state is LocalStudyState.REFUSED or is_paused_while_hung or unneeded_s > grace_s:
             return _Outcome.UNNEEDED
         return None
