@@ -18,7 +18,6 @@ from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
     ColumnTotals,
     EnvelopeMessage,
-    Extension,
     ForwardedReply,
     ForwardedRequest,
     LeaderKeyAnnouncement,
@@ -27,7 +26,6 @@ from appliance.protocol.messages import (
     ModelProposal,
     ModelStoredAck,
     NodeReport,
-    Participation,
     Receipt,
     RelayedEnvelope,
     ResignRequest,
@@ -47,7 +45,6 @@ from appliance.protocol.messages import (
     ToLeader,
     ToParticipant,
     Update,
-    UpdateReady,
     UpgradeReply,
     UpgradeRequest,
 )
@@ -84,6 +81,7 @@ from appliance.protocol.secagg_messages import (
     UnmaskShares,
 )
 from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.site_work import LeaderState, SiteWork, StudyWork
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
@@ -142,9 +140,21 @@ MESSAGES: dict[str, list[Message]] = {
         ),
         EnvelopeMessage(memoryview(b"envelope")),
         ModelStoredAck(term=3, round=7, digest=DIGEST),
-        Participation(term=3, round=7, absence="disk"),
-        Participation(term=3, round=7, is_advancing=True, percent=40, ends_wait=True),
-        UpdateReady(term=3, round=7),
+        SiteWork(
+            next_round=7,
+            studies={
+                "absent": StudyWork(after=2, absence="disk"),
+                "queued": StudyWork(after=3, state="queued"),
+                "loans": StudyWork(after=4, is_advancing=True, percent=40, ends_wait=True),
+                "private": StudyWork(after=5, state="finished", epsilon=0.5, report=REPORTS["node0"]),
+                "count": StudyWork(after=6, state="finished", question=QUESTION),
+            },
+            training="loans",
+            is_loading=True,
+            load_s=2.5,
+            analysis="count",
+            leader=LeaderState(term=3, applied_index=40, begins_in_s={"hourly": 900.0}),
+        ),
         ShutdownNotice("stopped"),
         NodeReport("c", "0.1.0", at=1.8e9, certificate_ends=1.9e9, disk_free=10**9, disk_total=10**11, lacks="task"),
         NodeReport("c", "0.4.0", 1.8e9, 1.9e9, problems=(SiteProblem("loans", 1.8e9, "unknown-class"),)),
@@ -168,8 +178,6 @@ MESSAGES: dict[str, list[Message]] = {
         SelfMaskSeeds(SECRET, b"sealed"),
         Revocations(b"list"),
         ColumnTotals(round=7, model=DIGEST, content=bytes(16)),
-        UpdateReady(term=3, round=7, report=REPORTS["node0"]),
-        UpdateReady(term=3, round=7, question=QUESTION),
         MaskedRanges(SECRET, b"numbers"),
         Ranges(SECRET, weight=108, levels=bytes([0, 37, 71])),
         ShardStatus(3, 7, SECRET, "node1", is_silent=True),
@@ -190,9 +198,6 @@ MESSAGES: dict[str, list[Message]] = {
     "statement": [
         LeaderKeyAnnouncement(cluster="c", leader="node0", term=3, key_id=bytes(32), public_key=KEY),
         RoundAnnouncement("c", "node0", 3, 7, 6, DIGEST, "loans", ID, 0, 3, 3, 9.0, None, {}, (), "describe", True),
-        RoundAnnouncement(
-            "c", "node0", 3, 7, 6, DIGEST, "loans", ID, 0, 3, 3, 9.0, None, extension=Extension({"node1": 40}, 900.0)
-        ),
         RoundAnnouncement(
             cluster="c",
             leader="node0",

@@ -27,7 +27,6 @@ from appliance.protocol.messages import (
     ForwardedRequest,
     MeshMessage,
     ModelStoredAck,
-    Participation,
     RoundAnnouncement,
     SealingParameters,
     SignedStatement,
@@ -35,6 +34,7 @@ from appliance.protocol.messages import (
 )
 from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.settings import Member
+from appliance.protocol.site_work import SiteWork
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 OUTSIDER = "127.0.0.66"
@@ -74,7 +74,7 @@ class Attacker:
         )
         payload = encode(announcement)
         self._statement = SignedStatement(payload, self._identity.certificate_der, self._identity.sign(payload))
-        self._small = ModelStoredAck(1, 1, digest), Participation(1, 1)
+        self._small = ModelStoredAck(1, 1, digest), SiteWork(next_round=1)
 
     async def run(self, *names: str) -> None:
         """Run the attacks until the process is killed."""

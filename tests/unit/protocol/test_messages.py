@@ -22,7 +22,6 @@ from appliance.protocol.messages import (
     ModelProposal,
     ModelStoredAck,
     NodeReport,
-    Participation,
     Receipt,
     RelayedEnvelope,
     ResignRequest,
@@ -36,7 +35,6 @@ from appliance.protocol.messages import (
     TokenReply,
     TokenRequest,
     Update,
-    UpdateReady,
 )
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.operator_requests import (
@@ -57,6 +55,7 @@ from appliance.protocol.secagg_messages import (
     UnmaskShares,
 )
 from appliance.protocol.settings import TaskSettings
+from appliance.protocol.site_work import MAX_REPORTED_STUDIES, LeaderState, SiteWork, StudyWork, WorkState
 from appliance.protocol.study import InitialModel, Study
 
 numbers = st.integers(0, 2**62 - 1)
@@ -86,11 +85,31 @@ requests = st.one_of(
     st.builds(AddMember, names, names),
     st.builds(RemoveMember, names, st.booleans()),
 )
+seconds = st.floats(0.0, 1e9)
+study_works = st.builds(
+    StudyWork,
+    after=numbers,
+    state=st.sampled_from(get_args(WorkState)),
+    absence=st.none() | absences,
+    is_advancing=st.booleans(),
+    percent=st.none() | st.integers(0, 100),
+    ends_wait=st.booleans(),
+)
+site_works = st.builds(
+    SiteWork,
+    next_round=numbers,
+    studies=st.dictionaries(names, study_works, max_size=3),
+    training=st.none() | names,
+    is_loading=st.booleans(),
+    load_s=seconds,
+    analysis=st.none() | names,
+    leader=st.none() | st.builds(LeaderState, numbers, numbers, st.dictionaries(names, seconds, max_size=3)),
+)
 mesh = st.one_of(
     st.builds(SignedStatement, blobs, blobs, st.binary(max_size=256), blobs),
     st.builds(EnvelopeMessage, blobs),
     st.builds(ModelStoredAck, numbers, numbers, digests),
-    st.builds(Participation, numbers, numbers, st.none() | absences),
+    site_works,
     st.builds(ShutdownNotice, st.sampled_from(["stopped", "disk"])),
     st.builds(
         NodeReport,
@@ -108,7 +127,6 @@ mesh = st.one_of(
     st.builds(ForwardedReply, update_ids, texts),
     st.builds(SnapshotRequest, numbers),
     st.builds(SnapshotReply, numbers, blobs),
-    st.builds(UpdateReady, numbers, numbers),
     st.builds(RelayedEnvelope, blobs),
     st.builds(TokenRequest, numbers, numbers, tokens),
     st.builds(TokenReply, numbers, numbers, tokens),
@@ -237,3 +255,24 @@ def test_known_message_type_with_wrong_fields_is_rejected(value: object, kind: s
     for decode in DECODERS:
         with contextlib.suppress(RemoteError):
             raise AssertionError(f"decoded as {decode(content)}")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"studies": {f"s{number}": StudyWork(after=0) for number in range(MAX_REPORTED_STUDIES + 1)}},
+        {"studies": {"line\nbreak": StudyWork(after=0)}},
+        {"studies": {"a": StudyWork(after=-1)}},
+        {"studies": {"a": StudyWork(after=0, percent=101)}},
+        {"studies": {"a": StudyWork(after=0, epsilon=float("nan"))}},
+        {"studies": {"a": StudyWork(after=0, epsilon=-1.0)}},
+        {"training": "../a"},
+        {"load_s": float("inf")},
+        {"load_s": float("nan")},
+        {"leader": LeaderState(term=1, applied_index=-1, begins_in_s={})},
+        {"leader": LeaderState(term=1, applied_index=0, begins_in_s={"a": float("nan")})},
+    ],
+)
+def test_site_work_with_a_value_outside_its_bounds_is_rejected(fields: dict[str, object]) -> None:
+    with pytest.raises(RemoteError):
+        messages.decode_mesh(messages.encode(SiteWork(next_round=1, **fields)))

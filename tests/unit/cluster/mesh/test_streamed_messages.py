@@ -5,8 +5,9 @@ import contextlib
 import pytest
 
 from appliance.cluster.mesh.stream import FrameKind
-from appliance.protocol.messages import Participation, ResignRequest, encode
+from appliance.protocol.messages import ResignRequest, encode
 from appliance.protocol.secagg_messages import MaskedRanges
+from appliance.protocol.site_work import SiteWork
 from tests.unit.cluster.mesh.loopback_cluster import until
 
 
@@ -20,7 +21,7 @@ async def connected(cluster):
 
 async def test_messages_arrive_in_order_and_need_no_request(cluster):
     async with connected(cluster) as (sender, receiver):
-        messages = [Participation(1, number) for number in range(20)]
+        messages = [SiteWork(number) for number in range(20)]
         for message in messages:
             sender.send("node1", message)
         assert await cluster.inboxes["node1"].wait_for(20) == [("node0", message) for message in messages]
@@ -31,8 +32,8 @@ async def test_large_message_and_one_without_a_stream_are_sent_in_requests(clust
     async with connected(cluster) as (sender, _):
         sender.send("node1", MaskedRanges(bytes(32), bytes(20_000)))
         sender.streams._peers["node1"].abort_streams()
-        sender.send("node1", Participation(1, 1))
-        assert [type(each) for _, each in await cluster.inboxes["node1"].wait_for(2)] == [MaskedRanges, Participation]
+        sender.send("node1", SiteWork(1))
+        assert [type(each) for _, each in await cluster.inboxes["node1"].wait_for(2)] == [MaskedRanges, SiteWork]
 
 
 @pytest.mark.parametrize(
@@ -44,8 +45,8 @@ async def test_invalid_frame_is_dropped_and_keeps_its_stream(cluster, content):
     async with connected(cluster) as (sender, _):
         stream = sender.streams._peers["node1"].streams[0]
         stream.send(FrameKind.MESSAGE, content)
-        stream.send(FrameKind.MESSAGE, encode(Participation(1, 1)))
-        assert await cluster.inboxes["node1"].wait_for(1) == [("node0", Participation(1, 1))]
+        stream.send(FrameKind.MESSAGE, encode(SiteWork(1)))
+        assert await cluster.inboxes["node1"].wait_for(1) == [("node0", SiteWork(1))]
 
 
 async def test_second_copy_of_a_consensus_message_is_dropped_but_not_its_repetition(cluster, monkeypatch):
@@ -55,6 +56,6 @@ async def test_second_copy_of_a_consensus_message_is_dropped_but_not_its_repetit
         receiver.streams.on_message = lambda _, content: received.append(content)
         for content in (b"heartbeat", b"heartbeat", b"vote"):
             sender.streams.send("node1", content)
-        sender.streams._peers["node1"].send(FrameKind.MESSAGE, encode(Participation(1, 1)))
+        sender.streams._peers["node1"].send(FrameKind.MESSAGE, encode(SiteWork(1)))
         await cluster.inboxes["node1"].wait_for(2)  # both streams have been read
         assert received == [b"heartbeat", b"heartbeat", b"vote"]

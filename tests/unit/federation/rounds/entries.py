@@ -8,13 +8,15 @@ from appliance.common.ids import Monotonic, NodeName, StudyName, compute_digest
 from appliance.common.timing import TransferActivity
 from appliance.federation.rounds.aggregator_state import RoundState
 from appliance.federation.rounds.exchange_interfaces import LeaderContext
-from appliance.federation.rounds.participation import RoundMembers
+from appliance.federation.rounds.participation import RoundParticipation
+from appliance.federation.rounds.round_members import RoundMembers
 from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Delivery, Models, Privacy
+from appliance.protocol.site_work import SiteWork, StudyWork
 from appliance.protocol.study import InitialModel, Study
 
 STUDY = Study("digits", delivery=Delivery(window_s=0.0), privacy=Privacy("sealed", trusted_sites=True))
@@ -45,6 +47,22 @@ def round_plan(head: GlobalModel | None, **changes: object) -> RoundPlan:
     """Return the plan for the round after ``head``; ``changes`` replace fields of the study."""
     study = msgspec.structs.replace(STUDY, **changes)
     return RoundPlan(study, INITIAL_MODEL, head, 0 if head is None else head.round + 1)
+
+
+def participation(plan: RoundPlan, now: Monotonic = Monotonic(0.0)) -> RoundParticipation:  # noqa: B008 - a float
+    """Return a round that begins now, and on which no site has reported."""
+    return RoundParticipation(plan=plan, created_at=now, begins_at=now)
+
+
+def round_state(plan: RoundPlan, now: Monotonic = Monotonic(0.0), **fields: object) -> RoundState:  # noqa: B008
+    """Return the aggregator's state for a round that opens now."""
+    return RoundState(plan=plan, participation=participation(plan, now), opened_at=now, **fields)
+
+
+def site_work(plan: RoundPlan, **work: object) -> SiteWork:
+    """Return a site's report on a plan's round; ``work`` has the fields of ``StudyWork``."""
+    assert plan.head is not None
+    return SiteWork(next_round=plan.round, studies={plan.study.name: StudyWork(after=plan.head.round, **work)})
 
 
 def leader_context(members: int = 3) -> LeaderContext:
@@ -83,7 +101,7 @@ class Log:
     def next_proposal(self, name: StudyName, accuracy: float | None = None) -> GlobalModel:
         """Return the leader's proposal for a study's next round; ``accuracy`` is that of the base model."""
         plan = self.studies.build_plan(self.studies.by_name[name])
-        round_ = RoundState(plan, Monotonic(0.0), Monotonic(60.0))
+        round_ = round_state(plan)
         is_new = plan.head is not None and plan.kind != "judge"
         round_.digest = compute_digest(f"{name} {plan.round}".encode()) if is_new else plan.base
         round_.base_metrics = None if accuracy is None else Metrics(accuracy, 0.5, 100)

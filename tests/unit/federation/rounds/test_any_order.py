@@ -14,6 +14,7 @@ from appliance.federation.exchanges import create_collector
 from appliance.federation.rounds import actions, aggregator_waits
 from appliance.federation.rounds.aggregator import Aggregator
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase, RollbackTarget
+from appliance.federation.rounds.round_members import RoundMembers
 from appliance.federation.sealed import actions as sealed
 from appliance.federation.sealed.actions import UpdateDecrypted
 from appliance.federation.studies.best_model import EvaluatedModel
@@ -21,7 +22,7 @@ from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import ModelStoredAck
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.settings import Rounds
-from tests.unit.federation.rounds.entries import model, round_plan
+from tests.unit.federation.rounds.entries import model, participation, round_plan, site_work
 
 MEMBERS = frozenset({"node0", "node1", "node2"})
 MAJORITY = 2
@@ -66,7 +67,8 @@ events = st.one_of(
     st.tuples(st.just("made"), TERMS, ROUNDS, st.sampled_from(NAMES)),
     st.tuples(st.just("make"), st.sampled_from([0.2, 0.45, 0.6])),
     st.tuples(st.just("roll back")),
-    st.tuples(st.just("turn"), NEXT),
+    st.tuples(st.just("due")),
+    st.tuples(st.just("switch"), NEXT),
     st.tuples(st.just("stored"), st.sampled_from(["node1", "node2", "node9"]), TERMS, ROUNDS, st.sampled_from(NAMES)),
     st.tuples(st.just("failed"), TERMS, ROUNDS),
     st.tuples(st.just("committed"), NEXT),
@@ -106,7 +108,7 @@ class InvariantChecker:
         self.aggregator = Aggregator(
             "node0",
             "c",
-            MEMBERS,
+            RoundMembers("node0", MEMBERS),
             self.stored,
             key_rounds=100,
             rollback_for_metrics=_rollback_target,
@@ -122,9 +124,18 @@ class InvariantChecker:
         assert wait.reason
         assert wait.until is None or math.isfinite(wait.until)
 
-    def _next(self, choice: str) -> RoundPlan | None:
-        self.plan, self.proposed = _plan(choice, self.head, self.round), None
-        return self.plan
+    def _schedule_next(self, choice: str) -> list[actions.AggregatorAction]:
+        """Give the aggregator a round that is due, and that all members have finished."""
+        self.plan = _plan(choice, self.head, self.round)
+        self.proposed = None
+        if self.plan is None:
+            return self.aggregator.schedule(None, self.now, is_due=False)
+
+        round_ = participation(self.plan, self.now)
+        if round_.needs_updates:
+            for member in MEMBERS:
+                round_.record(member, site_work(self.plan, state="finished"), self.now)
+        return self.aggregator.schedule(round_, self.now, is_due=True)
 
     def _apply(self, event: tuple[object, ...]) -> list[actions.AggregatorAction]:
         aggregator, now = self.aggregator, self.now
@@ -134,7 +145,7 @@ class InvariantChecker:
                 self.stored.clear()
                 if stored:
                     self.stored.update((HEAD.digest, _digest("m0")))
-                return aggregator.start(self.term, self._next(choice), now)
+                return aggregator.start(self.term, now) + self._schedule_next(choice)
             case ("stop",):
                 return aggregator.stop(now)
             case ("key", int(term)):
@@ -154,22 +165,24 @@ class InvariantChecker:
                 return self._finish_aggregation(accuracy)
             case ("roll back",) if aggregator.phase is not AggregatorPhase.INACTIVE and aggregator.rollback is None:
                 return aggregator.roll_back(OLD, now)
-            case ("turn", str(choice)) if aggregator.can_switch_study:
-                return aggregator.switch_study(self._next(choice), now)
+            case ("switch", str(choice)) if aggregator.can_switch_study:
+                return self._schedule_next(choice)
+            case ("due",) if aggregator.can_switch_study and aggregator.current_round is None:
+                return aggregator.schedule(aggregator.participation, now, is_due=True)
             case ("stored", str(peer), int(term), int(round_), str(name)):
                 ack = ModelStoredAck(self.term - term + 1, round_, _digest(name))
                 self.stored_acks.add((peer, ack))
-                return aggregator.on_member_message(peer, ack, now)
+                return aggregator.on_stored_ack(peer, ack, now)
             case ("failed", int(term), int(round_)):
                 return aggregator.on_aggregation_failed(self.term - term + 1, round_, "no space", now)
             case ("committed", str(choice)) if self.proposed is not None:
                 committed, self.round = self.proposed, self.proposed.round + 1
                 self.head = self.head if committed.is_tally else committed
-                return aggregator.on_model_committed(committed, self._next(choice), now)
+                return aggregator.on_model_committed(committed, now) + self._schedule_next(choice)
             case ("left out", str(choice)) if (
                 self.proposed is not None and aggregator.phase is AggregatorPhase.COMMITTING
             ):
-                return aggregator.switch_study(self._next(choice), now)
+                return self._schedule_next(choice)
             case ("refused",):
                 return aggregator.on_proposal_rejected(now)
             case ("hand over",):

@@ -1,19 +1,31 @@
-"""A site that has not approved a study, or has refused it, does not train, reports why, and can still lead."""
+"""A site that has not approved a study, or has refused it, does not train, is not awaited, and can still lead."""
 
 import pytest
 
 from appliance.common.ids import Monotonic
 from appliance.federation.rounds import actions as do
 from appliance.federation.rounds.core import NodeCore
-from appliance.federation.rounds.participant_state import ParticipantPhase
+from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.sealed import actions as sealed
-from appliance.protocol.messages import LeaderKeyAnnouncement, Participation, RoundAnnouncement, SealingParameters
+from appliance.node.status.participant_waits import participant_wait
+from appliance.protocol.messages import LeaderKeyAnnouncement, RoundAnnouncement, SealingParameters
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
-from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, follow, lead, new_core, opened_rounds
+from tests.unit.federation.rounds.cores import (
+    START,
+    STUDY,
+    change_entry,
+    commit,
+    finish_training,
+    follow,
+    hear_from_leader,
+    lead,
+    new_core,
+    opened_rounds,
+    trained_studies,
+)
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
 
 APPROVED, REFUSED = (SetApproval(STUDY.name, STUDY.digest, approves) for approves in (True, False))
-ABSENT = Participation(term=1, round=1, absence="approval")
 
 
 def _core(*decisions: SetApproval, auto_approve: bool = False) -> NodeCore:
@@ -36,61 +48,65 @@ def _announce_round(core: NodeCore) -> list[do.Action]:
     return core.on_leader_statement(announcement, START, with_body=False)
 
 
-def _trains(actions: list[do.Action]) -> bool:
-    return any(isinstance(action, do.Train) for action in actions)
-
-
 @pytest.mark.parametrize(("decisions", "has"), [([], "has not approved"), ([APPROVED, REFUSED], "has refused")])
-def test_site_without_approval_is_excluded_and_reports_reason(decisions: list[SetApproval], has: str) -> None:
+def test_site_without_approval_is_excluded_and_shows_reason(decisions: list[SetApproval], has: str) -> None:
     core = _core(*decisions)
-    actions = _announce_round(core)
-    assert do.SendToLeader("node1", ABSENT) in actions
+    actions = hear_from_leader(core) + _announce_round(core)
     assert not any(isinstance(action, do.Train | sealed.RequestToken) for action in actions)
-    assert core.participant.phase is ParticipantPhase.EXCLUDED
-    assert core.participant.wait_reason.reason.startswith(f"not taking part: this site {has} the study digits")
+    assert core.membership.unable_sites(core.board.rounds["digits"]) == {"node0": "approval"}
+    assert participant_wait(core, START).reason.startswith(f"not taking part: this site {has} the study digits")
 
 
 def test_site_starts_training_when_approval_commits() -> None:
     core = _core()
-    _announce_round(core)
-    assert _trains(core.on_entries_committed([change_entry(APPROVED, "node0")], START))
+    hear_from_leader(core)
+    assert trained_studies(core.on_entries_committed([change_entry(APPROVED, "node0")], START)) == ["digits"]
 
 
 def test_training_stops_when_approval_is_withdrawn() -> None:
     core = _core(APPROVED)
-    assert _trains(_announce_round(core))
+    assert trained_studies(hear_from_leader(core)) == ["digits"]
     actions = core.on_entries_committed([change_entry(REFUSED, "node0")], START)
-    assert do.StopTraining() in actions
-    core.participant.on_training_stopped(START)
-    assert not _trains(_announce_round(core))
+    assert do.InterruptTraining("digits", do.Interruption.STOP) in actions
+    assert not trained_studies(core.on_training_stopped("digits", START) + hear_from_leader(core))
+
+
+def test_finished_update_is_not_delivered_after_approval_is_withdrawn() -> None:
+    core = _core(APPROVED)
+    hear_from_leader(core)
+    core.on_trained(FinishedUpdate(bytes(16), "digits", 1, INITIAL_MODEL.digest), START)
+    core.on_entries_committed([change_entry(REFUSED, "node0")], START)
+    assert _announce_round(core) == []
 
 
 def test_round_of_deleted_study_is_not_trained_when_its_name_is_approved_again() -> None:
     core = _core(APPROVED)
+    hear_from_leader(core)
     _announce_round(core)
     core.on_entries_committed([change_entry(SetStudyState(STUDY.name, "delete"))], START)
-    core.participant.on_training_stopped(START)
+    core.on_training_stopped("digits", START)
 
     start = change_entry(StartStudy(STUDY, INITIAL_MODEL), "node1")
     actions = core.on_entries_committed([start, change_entry(APPROVED, "node0")], START)
     actions += core.on_model_stored(INITIAL_MODEL.digest, START)
-    assert not _trains(actions)
+    actions += hear_from_leader(core)
+    assert not trained_studies(actions)
 
 
 def test_refusal_is_restored_from_snapshot() -> None:
     core = new_core(study=None, stored=frozenset({INITIAL_MODEL.digest}))
     core.restore(_core(REFUSED).snapshot(), START)
     follow(core)
-    assert do.SendToLeader("node1", ABSENT) in _announce_round(core)
+    assert not trained_studies(hear_from_leader(core))
+    assert core.membership.unable_sites(core.board.rounds["digits"]) == {"node0": "approval"}
 
 
 def test_site_that_refused_study_can_still_aggregate() -> None:
     """Aggregation needs no approval, because the leader reads no local data."""
     core = _core(REFUSED)
     lead(core, 2)
-    assert opened_rounds([*core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)]) == [
-        (1, INITIAL_MODEL.digest)
-    ]
+    core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)
+    assert opened_rounds(finish_training(core)) == [(1, INITIAL_MODEL.digest)]
 
 
 # --- auto-approval (studies.accept = "all") ---------------------------------------------------------------------------
@@ -107,7 +123,7 @@ def test_auto_approval_submits_request_to_leader() -> None:
     assert request.change == APPROVED
     core.on_entries_committed([change_entry(request.change, "node0")], START)
     assert _submitted_requests(core, Monotonic(START + 100.0)) == []
-    assert _trains(_announce_round(core))
+    assert trained_studies(hear_from_leader(core)) == ["digits"]
 
 
 def test_auto_approval_waits_for_leader() -> None:

@@ -4,7 +4,6 @@ import re
 
 import msgspec
 import pytest
-from msgspec.structs import replace
 
 from appliance.cluster.raft.membership import encode_membership
 from appliance.cluster.raft.messages import Entry
@@ -17,7 +16,6 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.federation.sealed import actions as sealed
-from appliance.protocol.messages import Participation
 from appliance.protocol.operator_requests import SetApproval, StartStudy
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import InitialModel, Study
@@ -28,13 +26,21 @@ from tests.unit.federation.rounds.cores import (
     at,
     change_entry,
     commit,
+    finish_training,
     first_entry,
     follow,
+    hear_from_leader,
     lead,
     new_core,
     statements,
+    trained_studies,
 )
 from tests.unit.federation.rounds.entries import model
+
+
+def _without_reports(actions: list[do.Action]) -> list[do.Action]:
+    return [action for action in actions if not isinstance(action, do.SendWork)]
+
 
 # --- leading ----------------------------------------------------------------------------------------------------------
 
@@ -43,7 +49,7 @@ def test_aggregator_activates_when_first_entry_of_term_commits() -> None:
     core = new_core()
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     assert not core.is_leading
-    assert core.on_entries_committed([first_entry(1)], START) == [do.GenerateLeaderKey(1)]
+    assert _without_reports(core.on_entries_committed([first_entry(1)], START)) == [do.GenerateLeaderKey(1)]
     assert core.is_leading
     assert core.on_role_changed(Role.FOLLOWER, 2, "node1", START) == []
     assert not core.is_leading
@@ -59,15 +65,13 @@ def test_aggregator_starts_only_when_leader_commits_first_entry_of_own_term() ->
 
 
 def test_new_leader_opens_round_only_if_head_model_is_stored() -> None:
-    for stored, phase in (
-        (frozenset({model(0).digest}), AggregatorPhase.COLLECTING),
-        (frozenset[Digest](), AggregatorPhase.PREPARING),
-    ):
+    for stored, is_opened in ((frozenset({model(0).digest}), True), (frozenset[Digest](), False)):
         core = new_core(stored=stored)
         core.on_role_changed(Role.LEADER, 1, "node0", START)
         core.on_entries_committed([commit(model(0)), first_entry(1)], START)
         core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
-        assert core.aggregator.phase is phase
+        finish_training(core)
+        assert (core.aggregator.phase is AggregatorPhase.COLLECTING) is is_opened
 
 
 def test_reelected_leader_restarts_aggregator_with_new_key() -> None:
@@ -75,14 +79,17 @@ def test_reelected_leader_restarts_aggregator_with_new_key() -> None:
     lead(core, 1)
     core.on_role_changed(Role.LEADER, 2, "node0", START)
     assert not core.is_leading
-    assert core.on_entries_committed([first_entry(2)], START) == [do.GenerateLeaderKey(2)]
+    assert _without_reports(core.on_entries_committed([first_entry(2)], START)) == [do.GenerateLeaderKey(2)]
 
 
 def test_early_resignation_takes_effect_when_first_entry_commits() -> None:
     core = new_core()
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     assert core.resign(START) == []
-    assert core.on_entries_committed([first_entry(1)], START) == [do.GenerateLeaderKey(1), do.ReleaseLeadership()]
+    assert _without_reports(core.on_entries_committed([first_entry(1)], START)) == [
+        do.GenerateLeaderKey(1),
+        do.ReleaseLeadership(),
+    ]
 
 
 # --- leader statements ------------------------------------------------------------------------------------------------
@@ -109,12 +116,13 @@ def test_follower_acts_on_statements_of_current_leader() -> None:
     core = new_core(term=3, stored=frozenset({model(0).digest, model(1).digest}))
     core.on_entries_committed([commit(model(0))], START)
     follow(core, "node1", 3)
+    assert do.Train(1, model(0).digest, "digits", "train") in hear_from_leader(core)
+    core.on_trained(FinishedUpdate(bytes(16), "digits", 1, model(0).digest), START)
+
     key_announcement, round_announcement, proposed = statements("node1", 3)
     assert core.on_leader_statement(key_announcement, START, with_body=False) == []
     assert core.on_leader_statement(round_announcement, START, with_body=False) == [
-        do.Train(1, model(0).digest, "digits", "train"),
-        do.SendToLeader("node1", Participation(3, 1)),
-        sealed.RequestToken("node1", 3, 1, bytes(256)),
+        sealed.RequestToken("node1", 3, 1, bytes(256))
     ]
     [ack] = core.on_leader_statement(proposed, START, with_body=False)
     assert isinstance(ack, do.SendToLeader)
@@ -156,11 +164,7 @@ def _core_in_analysis() -> NodeCore:
     core.on_entries_committed([commit(model(0, digest=digest, updates=0))], START)
 
     follow(core)
-    key, training_round, _ = statements("node1", 1)
-    first_sum = replace(training_round, base=digest, sealed=None, kind="describe", is_analysis=True)
-    core.on_leader_statement(key, START, with_body=False)
-    core.on_leader_statement(first_sum, START, with_body=False)
-    assert core.participant.phase is ParticipantPhase.TRAINING
+    assert trained_studies(hear_from_leader(core)) == ["digits"]
     return core
 
 
@@ -169,7 +173,7 @@ def test_participant_leaves_round_of_analysis_that_a_removal_has_ended() -> None
     remaining = encode_membership(make_membership(["node0", "node1"]))
     actions = core.on_entries_committed([Entry(1, 1, "members", remaining)], START)
     actions += core.tick(START)
-    assert do.StopTraining() in actions
+    assert do.InterruptTraining("digits", do.Interruption.STOP) in actions
 
 
 def test_restore_discards_pending_update_with_key_of_its_round() -> None:
@@ -249,6 +253,7 @@ def test_single_node_leads_another_period_after_failed_transfer() -> None:
     core.on_role_changed(Role.LEADER, 1, "node0", START)
     core.on_entries_committed([commit(model(0)), first_entry(1)], START)
     core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
+    finish_training(core)
     assert core.aggregator.phase is AggregatorPhase.COLLECTING
     assert do.ReleaseLeadership() in core.tick(at(40.0))
     assert do.GenerateLeaderKey(1) in core.on_leadership_transfer_failed(at(40.0))

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from appliance.common.ids import Monotonic
-from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundState
+from appliance.federation.rounds.aggregator_state import RollbackTarget
 from appliance.federation.rounds.early_proposals import QUICK_S, EarlyProposals
-from appliance.federation.rounds.participation import RoundMembers
+from appliance.federation.rounds.round_members import RoundMembers
 from appliance.protocol.model_metadata import RoundTimes
 from appliance.protocol.settings import Privacy
-from tests.unit.federation.rounds.entries import model, round_plan
+from tests.unit.federation.rounds.entries import model, round_plan, round_state
 
 MEMBERS = frozenset("abc")
 NOW = Monotonic(50.0)
@@ -21,10 +21,9 @@ NOW = Monotonic(50.0)
 def unmasked_round(exchange="sum", transfer_s=1.0, rollback=None):
     plan = round_plan(model(4))
     study = msgspec.structs.replace(plan.study, privacy=Privacy(exchange))
-    return RoundState(
-        plan=replace(plan, study=study),
-        opened_at=NOW,
-        deadline=NOW,
+    return round_state(
+        replace(plan, study=study),
+        NOW,
         stored_by={"a", "b"},
         rollback=rollback,
         replicating_at=NOW,

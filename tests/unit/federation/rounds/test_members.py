@@ -1,15 +1,14 @@
 """Membership changes during a round: which nodes the aggregator waits for, and which count towards a majority."""
 
 from appliance.common.ids import Monotonic, compute_digest
-from appliance.federation.exchanges import create_collector
 from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.actions import Aggregate, AggregatorAction, BroadcastStatement, Propose
 from appliance.federation.rounds.aggregator import Aggregator
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
-from appliance.federation.sealed import actions as sealed
 from appliance.federation.sealed.actions import UpdateDecrypted
-from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation
-from tests.unit.federation.rounds.entries import model, round_plan
+from appliance.protocol.messages import ModelProposal, ModelStoredAck
+from tests.unit.federation.rounds.aggregators import open_exchange
+from tests.unit.federation.rounds.entries import model, round_plan, site_work
 
 HEAD = model(4)
 PROPOSED = compute_digest(b"m5")
@@ -22,15 +21,7 @@ def nodes(*numbers: int) -> frozenset[str]:
 
 def collecting(members: int) -> Aggregator:
     """Return the aggregator of node0, with round 5 open and all others live."""
-    aggregator = Aggregator(
-        "node0", "c", nodes(*range(members)), {HEAD.digest}, key_rounds=100, collector_factory=create_collector
-    )
-    aggregator.start(1, round_plan(HEAD), NOW)
-    aggregator.on_key_ready(1, bytes(32), bytes(256), NOW)
-    aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), NOW, for_round=(1, 5))
-    aggregator.on_live_peers_changed(nodes(*range(members)), NOW)
-    assert aggregator.phase is AggregatorPhase.COLLECTING
-    return aggregator
+    return open_exchange(round_plan(HEAD), nodes(*range(members)), NOW)
 
 
 def deliver(aggregator: Aggregator, count: int) -> list[AggregatorAction]:
@@ -55,9 +46,7 @@ def is_proposed(actions: list[AggregatorAction]) -> bool:
 
 def store(aggregator: Aggregator, *numbers: int) -> bool:
     """Acknowledge the proposed model from these nodes; return whether it is then proposed to the log."""
-    return any(
-        is_proposed(aggregator.on_member_message(f"node{n}", ModelStoredAck(1, 5, PROPOSED), NOW)) for n in numbers
-    )
+    return any(is_proposed(aggregator.on_stored_ack(f"node{n}", ModelStoredAck(1, 5, PROPOSED), NOW)) for n in numbers)
 
 
 def test_round_does_not_wait_for_removed_node() -> None:
@@ -69,7 +58,7 @@ def test_round_does_not_wait_for_removed_node() -> None:
 
 def test_removed_node_disappears_from_wait_reason() -> None:
     aggregator = collecting(4)
-    aggregator.on_member_message("node3", Participation(1, 5, "task"), NOW)
+    aggregator.participation.record("node3", site_work(aggregator.plan, absence="task"), NOW)
     assert "node3" in aggregator_waits.wait_reason(aggregator).reason
     aggregator.on_members_changed(nodes(0, 1, 2), NOW)
     assert aggregator_waits.wait_reason(aggregator).reason == "waiting for updates of round 5: 0 of 3 (quorum 2)"

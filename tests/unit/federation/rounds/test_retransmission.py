@@ -1,17 +1,22 @@
 """Retries wait for as long as data is seen to move, up to a limit."""
 
 import pytest
+from msgspec.structs import replace
 
+from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Digest, Monotonic, compute_digest
 from appliance.common.timing import TransferActivity
 from appliance.federation.exchanges import create_submitters
 from appliance.federation.rounds.actions import FetchModel, ParticipantAction
+from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.exchange_interfaces import REPLY_TIMEOUT_S, FinishedUpdate
 from appliance.federation.rounds.participant import Participant
 from appliance.federation.sealed import actions as sealed
 from appliance.protocol.messages import LeaderKeyAnnouncement, ModelProposal, RoundAnnouncement, SealingParameters
-from appliance.protocol.settings import Privacy
+from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
+from tests.unit.federation.rounds.cores import START, STUDY, at, commit, follow, hear_from_leader, new_core
+from tests.unit.federation.rounds.entries import model
 
 BASE = compute_digest(b"m4")
 PENDING = FinishedUpdate(bytes(16), "digits", 5, BASE)
@@ -69,24 +74,34 @@ def test_update_retry_waits_for_transfer_time(transfer_s: float) -> None:
     assert sent[:2] == [0, 2 + transfer_s + REPLY_TIMEOUT_S]
 
 
+def follower_without_base(transfer_s: float) -> NodeCore:
+    """Return a follower that lacks its study's model, and sees data move for ``transfer_s``."""
+    core = new_core(study=replace(STUDY, rounds=Rounds(deadline_s=200.0)))
+    core.on_entries_committed([commit(model(0))], START)
+    follow(core)
+    core.tick(START)
+    core.transfer.observe(core.node, at(transfer_s))
+    return core
+
+
+def fetch_times(core: NodeCore) -> list[int]:
+    return [second for second in range(201) if FetchModel(model(0).digest) in hear_from_leader(core, at(second))]
+
+
 @pytest.mark.parametrize("transfer_s", [0.0, 60.0])
 def test_model_fetch_retry_waits_for_transfer_time(transfer_s: float) -> None:
-    requested = [
-        second for second, action in run_participant(None, frozenset(), transfer_s) if isinstance(action, FetchModel)
-    ]
-    assert requested[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
+    assert fetch_times(follower_without_base(transfer_s))[:2] == [0, transfer_s + REPLY_TIMEOUT_S]
 
 
 def test_retry_is_not_delayed_beyond_limit_by_endless_transfer() -> None:
-    requested = [second for second, action in run_participant(None, frozenset(), 1e9) if isinstance(action, FetchModel)]
-    assert requested[:2] == [0, 100.0 + REPLY_TIMEOUT_S]
+    assert fetch_times(follower_without_base(1e9))[:2] == [0, 100.0 + REPLY_TIMEOUT_S]
 
 
 def test_missing_model_is_requested_from_new_leader_immediately() -> None:
-    participant = new_participant(None, frozenset(), 60.0)
-    for leader, term, at in (("node0", 1, NOW), ("node1", 2, Monotonic(1.0))):
-        participant.on_leader_changed(at)
-        assert FetchModel(BASE) in announce_round(participant, at, leader, term)
+    core = follower_without_base(60.0)
+    for term, leader in enumerate(("node1", "node2"), start=1):
+        core.on_role_changed(Role.FOLLOWER, term, leader, at(term))
+        assert FetchModel(model(0).digest) in hear_from_leader(core, at(term))
 
 
 def test_wait_for_receipt_is_short_once_the_proposal_has_arrived() -> None:

@@ -15,6 +15,7 @@ from tests.unit.federation.rounds.cores import (
     START,
     close_round,
     commit,
+    finish_training,
     follow,
     lead_after_round,
     new_core,
@@ -61,7 +62,8 @@ def test_next_round_starts_from_restored_model() -> None:
     core.on_model_stored(model(1).digest, START)
     core.aggregator.on_aggregated(2, 3, AggregationResult(model(1).digest), START)
     actions = core.on_entries_committed([commit(rollback(3, 1), 2)], START)
-    assert opened_rounds(actions) == [(4, model(1).digest)]
+    assert do.Train(4, model(1).digest, "digits", "train") in actions
+    assert opened_rounds(finish_training(core)) == [(4, model(1).digest)]
     assert core.aggregator.rollback is None
 
 
@@ -110,7 +112,7 @@ def test_model_much_worse_than_best_triggers_rollback() -> None:
     assert proposed.because.startswith("accuracy went from 0.9 (version 1) to 0.5 (version 2)")
     actions = core.on_entries_committed([commit(proposed, 2)], START)
     assert model(3, "dropped").digest in removed_models(actions), "the discarded aggregate is pruned"
-    assert opened_rounds(actions) == [(4, model(1).digest)]
+    assert opened_rounds(finish_training(core)) == [(4, model(1).digest)]
 
 
 def test_no_rollback_if_best_model_is_not_stored() -> None:

@@ -9,8 +9,7 @@ from appliance.federation.rounds import actions as do
 from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.core import NodeCore
-from appliance.federation.sealed import actions as sealed
-from appliance.protocol.messages import Participation
+from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Rounds
 from tests.unit.federation.rounds.cores import (
@@ -20,14 +19,15 @@ from tests.unit.federation.rounds.cores import (
     change_entry,
     close_round,
     commit,
+    finish_training,
     follow,
+    hear_from_leader,
     lead,
     lead_after_round,
     new_core,
     removed_models,
-    statements,
 )
-from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
+from tests.unit.federation.rounds.entries import INITIAL_MODEL, model, site_work
 
 OTHER = replace(STUDY, name="other")
 
@@ -38,6 +38,20 @@ def _start_second_study(core: NodeCore) -> None:
     core.on_entries_committed(
         [commit(model(0)), change_entry(StartStudy(OTHER, INITIAL_MODEL), "node0"), *decisions], START
     )
+
+
+def _lead_two_studies(core: NodeCore) -> None:
+    """Make node0 lead two studies whose initial models are committed."""
+    _start_second_study(core)
+    initial = replace(model(1), study="other", version=0, digest=INITIAL_MODEL.digest, base=None)
+    core.on_entries_committed([commit(initial)], START)
+    lead(core)
+    core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
+
+
+def _collected_study(core: NodeCore) -> str | None:
+    current = core.aggregator.round_in(AggregatorPhase.COLLECTING)
+    return None if current is None else current.plan.study.name
 
 
 def test_idle_leader_starts_study_once_it_is_approved() -> None:
@@ -55,15 +69,38 @@ def test_idle_leader_starts_study_once_it_is_approved() -> None:
 
 
 @pytest.mark.parametrize("to", ["pause", "stop", "delete"])
-def test_next_study_starts_when_current_one_ends(to: Literal["pause", "stop", "delete"]) -> None:
+def test_next_exchange_opens_when_study_of_the_open_one_ends(to: Literal["pause", "stop", "delete"]) -> None:
     core = new_core(stored=frozenset({INITIAL_MODEL.digest}))
-    _start_second_study(core)
-    lead(core)
-    core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
-    assert core.aggregator.phase is AggregatorPhase.COLLECTING
+    _lead_two_studies(core)
+    finish_training(core, "digits")
+    finish_training(core, "other")
+    assert _collected_study(core) == "digits"
+
     actions = core.on_entries_committed([change_entry(SetStudyState("digits", to))], START)
     assert do.GenerateLeaderKey(1) in actions
-    assert do.RestoreModel(1, 1, INITIAL_MODEL.digest) in core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), START)
+    core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), START)
+    assert _collected_study(core) == "other"
+
+
+def test_initial_model_is_committed_while_sites_train_another_study() -> None:
+    core = new_core(stored=frozenset({INITIAL_MODEL.digest}))
+    _start_second_study(core)
+    assert do.Train(1, model(0).digest, "digits", "train") in lead(core)
+    assert do.RestoreModel(1, 1, INITIAL_MODEL.digest) in core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
+
+
+def test_exchange_whose_updates_do_not_arrive_gives_way_to_another() -> None:
+    core = new_core(study=replace(STUDY, rounds=Rounds(deadline_s=600.0)), stored=frozenset({INITIAL_MODEL.digest}))
+    _lead_two_studies(core)
+    finish_training(core, "digits")
+    finish_training(core, "other")
+    core.tick(at(aggregator_waits.STALL_TIMEOUT_S - 1))
+    assert _collected_study(core) == "digits"
+
+    now = at(aggregator_waits.STALL_TIMEOUT_S)
+    core.tick(now)
+    core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), now)
+    assert _collected_study(core) == "other"
 
 
 def test_leader_continues_when_study_of_its_proposal_is_deleted() -> None:
@@ -82,25 +119,18 @@ def test_leader_continues_when_study_of_its_proposal_is_deleted() -> None:
     assert (core.aggregator.plan.study, core.aggregator.plan.round) == (OTHER, 3)
 
 
-@pytest.mark.parametrize("deadline_s", [8.0, 600.0])
-def test_study_with_too_few_sites_yields_to_next_study(deadline_s: float) -> None:
-    core = new_core(
-        study=replace(STUDY, rounds=Rounds(deadline_s=deadline_s)), stored=frozenset({INITIAL_MODEL.digest})
-    )
-    _start_second_study(core)
-    lead(core)
-    core.aggregator.on_live_peers_changed(frozenset({"node1", "node2"}), START)
-    messages: list[str] = []
-    for second in range(20):
-        core.aggregator.on_key_ready(1, bytes(32), bytes(256), at(second))
-        core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), at(second), for_round=(1, 1))
-        for member in ("node1", "node2"):
-            core.aggregator.on_member_message(member, Participation(1, 1, "task"), at(second))
-        messages += [action.text for action in core.tick(at(second)) if isinstance(action, do.LogMessage)]
-    assert messages[-1].startswith("study digits is blocked")
-    assert "node1 (its task failed) and node2" in messages[-1]
-    assert core.aggregator.plan is not None
-    assert core.aggregator.plan.study == OTHER
+def test_study_with_too_few_sites_does_not_delay_another() -> None:
+    core = new_core(stored=frozenset({INITIAL_MODEL.digest}))
+    _lead_two_studies(core)
+    core.on_live_peers_changed(frozenset({"node1", "node2"}), START)
+    failed = site_work(core.plan_for("digits"), absence="task")
+    finished = site_work(core.plan_for("other"), state="finished")
+    for member in ("node1", "node2"):
+        core.on_site_work(member, replace(failed, studies=failed.studies | finished.studies), START)
+    assert core.board.is_blocked(core.board.rounds["digits"])
+
+    core.on_trained(FinishedUpdate(bytes(16), "other", 2, INITIAL_MODEL.digest), START)
+    assert _collected_study(core) == "other"
 
 
 def test_node_trains_after_snapshot_whose_latest_study_is_deleted() -> None:
@@ -111,10 +141,7 @@ def test_node_trains_after_snapshot_whose_latest_study_is_deleted() -> None:
     core = new_core(study=None, stored=frozenset({model(0).digest}))
     core.restore(source.snapshot(), START)
     follow(core, "node1", 1)
-    key_announcement, round_announcement, _ = statements("node1", 1)
-    core.on_leader_statement(key_announcement, START, with_body=False)
-    actions = core.on_leader_statement(replace(round_announcement, round=2), START, with_body=False)
-    assert do.Train(2, model(0).digest, "digits", "train") in actions
+    assert do.Train(2, model(0).digest, "digits", "train") in hear_from_leader(core)
 
 
 def test_models_of_deleted_study_are_pruned() -> None:
@@ -133,7 +160,6 @@ def test_model_being_restored_survives_study_deletion() -> None:
     lead(core)
     core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
     core.on_entries_committed([change_entry(SetStudyState("digits", "delete"))], START)
-    core.aggregator.on_key_ready(1, b"2" * 32, bytes(256), START)
     assert core.aggregator.phase is AggregatorPhase.AGGREGATING
     assert INITIAL_MODEL.digest not in removed_models(
         core.on_entries_committed([change_entry(SetStudyState("other", "delete"))], START)

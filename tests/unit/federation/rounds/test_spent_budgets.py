@@ -1,12 +1,11 @@
 """A private script's study ends once its next round needs sites that have spent their budgets."""
 
-from types import SimpleNamespace
-
 import pytest
 from msgspec import UNSET
 
 from appliance.federation.rounds.automatic_requests import SPENT_DELAY_S, SpentBudgetReporter
 from appliance.protocol.settings import TaskSettings
+from tests.unit.federation.rounds.entries import participation
 from tests.unit.federation.studies.test_provenance import CODE, History
 
 MEMBERS = ("node0", "node1", "node2")
@@ -14,10 +13,11 @@ SCRIPT = TaskSettings("script", bundle=CODE)
 
 
 def requests(log, absent, node="node0"):
-    announcement = SimpleNamespace(round=log.studies.next_round, kind="train", study="dp", absent=absent)
+    round_ = participation(log.studies.build_plan(log.studies.by_name["dp"]))
+    round_.absent = absent
     reporter = SpentBudgetReporter(node)
-    assert not reporter.poll(log.studies, announcement, MEMBERS, 100.0)
-    return reporter.poll(log.studies, announcement, MEMBERS, 100.0 + SPENT_DELAY_S)
+    assert not reporter.poll(log.studies, [round_], MEMBERS, 100.0)
+    return reporter.poll(log.studies, [round_], MEMBERS, 100.0 + SPENT_DELAY_S)
 
 
 def trained(mechanism="dp-sgd"):

@@ -6,11 +6,9 @@ import pytest
 
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Monotonic
-from appliance.federation.rounds.participation import RoundParticipation
 from appliance.federation.secagg.aggregator import SecAggCollector
-from appliance.protocol.messages import Participation, UpdateReady
 from appliance.protocol.settings import Privacy
-from tests.unit.federation.rounds.entries import leader_context, model, round_plan
+from tests.unit.federation.rounds.entries import leader_context, model, participation, round_plan, site_work
 
 NOW, DEADLINE = Monotonic(0.0), Monotonic(60.0)
 FAST_SITES = ("node0", "node1", "node2")
@@ -23,12 +21,15 @@ class Round:
         plan = dataclasses.replace(round_plan(model(0), privacy=Privacy("sum")), first_cohort=sites)
         leader = leader_context(4)
         self.membership = leader.membership
-        self.membership.plan = plan
         self.membership.set_live(self.membership.members, NOW)
-        self.participation = RoundParticipation(plan, NOW, DEADLINE)
-        self.collector = SecAggCollector(plan, leader, measure_vector=lambda _: 0)
+        self.participation = participation(plan, NOW)
+        self.participation.deadline = DEADLINE
+        self.collector = SecAggCollector(self.participation, leader, measure_vector=lambda _: 0)
         for site in FAST_SITES:
-            self.participation.record_status(site, UpdateReady(1, 1), NOW)
+            self.report(site, state="finished")
+
+    def report(self, site: str, **work: object) -> None:
+        self.participation.record(site, site_work(self.participation.plan, **work), NOW)
 
     def select_cohort(self, now: Monotonic = NOW) -> None:
         self.membership.now = now
@@ -50,9 +51,9 @@ def test_site_still_training_at_deadline_is_late() -> None:
 @pytest.mark.parametrize("reason", ["approval", "trainer", "hours"])
 def test_site_that_becomes_available_during_masking_keeps_absence_reason(reason: Absence) -> None:
     round_ = Round()
-    round_.participation.record_status("node3", Participation(1, 1, absence=reason), NOW)
+    round_.report("node3", absence=reason)
     round_.select_cohort(DEADLINE)
-    round_.participation.record_status("node3", Participation(1, 1), NOW)
+    round_.report("node3")
     assert round_.missing == {"node3": reason}
 
 
@@ -66,6 +67,6 @@ def test_site_that_reconnects_during_masking_is_recorded_as_down() -> None:
 
 def test_site_outside_required_cohort_is_not_recorded_as_late() -> None:
     round_ = Round(sites=FAST_SITES)
-    round_.participation.record_status("node3", UpdateReady(1, 1), NOW)
+    round_.report("node3", state="finished")
     round_.select_cohort(DEADLINE)
     assert round_.missing == {"node3": "repeated"}

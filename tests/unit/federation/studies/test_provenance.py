@@ -6,16 +6,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
-from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundState
+from appliance.federation.rounds.aggregator_state import RollbackTarget
 from appliance.federation.studies.provenance import qualified_archived_origin, qualified_origins
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.model_views import lineage_view
 from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES
-from appliance.protocol.messages import UpdateReady
 from appliance.protocol.operator_requests import StartStudy
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import InitialModel
-from tests.unit.federation.rounds.entries import STUDY, Log
+from tests.unit.federation.rounds.entries import STUDY, Log, round_state, site_work
 from tests.unit.federation.studies.test_state import SummedStudy
 
 CODE = compute_digest(b"code")
@@ -53,9 +52,11 @@ class History(Log):
 
     def report(self, name, *epsilons):
         plan = self.studies.build_plan(self.studies.by_name[name])
-        round_ = RoundState(plan, 0.0, 60.0, digest=self.next_proposal(name).digest)
+        round_ = round_state(plan, digest=self.next_proposal(name).digest)
         for number, epsilon in enumerate(epsilons):
-            round_.record_status(f"node{number}", UpdateReady(1, plan.round, epsilon), 0.0)
+            round_.participation.record(f"node{number}", site_work(plan, state="finished", epsilon=epsilon), 0.0)
+        round_.epsilon = round_.participation.epsilon
+        round_.is_unaccounted = round_.participation.is_unaccounted
         assert self.studies.apply_model(round_.build_global_model(1, "node0", 1.0))
 
     def shown(self, name):
@@ -211,7 +212,7 @@ def test_rollback_keeps_the_epsilon_of_its_discarded_sum():
     log = SummedStudy(3, epsilon=1.0)
     log.commit_sum()
     log.studies.masked_sum = replace(log.studies.masked_sum, epsilon=0.8)
-    round_ = RoundState(log.plan, 0.0, 60.0, rollback=RollbackTarget(log.plan.head, "invalid"))
+    round_ = round_state(log.plan, rollback=RollbackTarget(log.plan.head, "invalid"))
     assert round_.build_global_model(1, "node0", 1.0).epsilon == spent
 
 

@@ -1,13 +1,9 @@
-"""The replicated rule that pauses a trial study, and its place in the scheduler's order."""
+"""The replicated rule that pauses a trial study."""
 
-from appliance.common.ids import Monotonic
-from appliance.federation.rounds.study_scheduler import StudyScheduler
 from appliance.federation.studies.state_machine import Studies
-from appliance.task_types.registry import task_type
 from tests.unit.federation.rounds.entries import Log
 
 MEMBERS = ("node0", "node1", "node2")
-NOW = Monotonic(0.0)
 
 
 def _log_with_trial() -> Log:
@@ -75,15 +71,3 @@ def test_uncommitted_model_pauses_the_trial_only_in_the_validators_copy() -> Non
     assert copy.apply_model(log.next_proposal("real"))
     assert copy.by_name["trial"].is_preempted
     assert log.studies.encode() == before
-
-
-def test_scheduler_prefers_an_approved_study_to_the_current_trial_unless_it_is_deferred() -> None:
-    log, scheduler = _log_with_trial(), StudyScheduler(MEMBERS, task_type)
-    current = scheduler.next_plan(log.studies, None, NOW)
-    log.start("unapproved")
-    assert scheduler.next_plan(log.studies, current, NOW) == current
-    log.start("real", *MEMBERS)
-    real = scheduler.next_plan(log.studies, current, NOW)
-    assert real.study.name == "real"
-    scheduler.defer(real, NOW)
-    assert scheduler.next_plan(log.studies, current, NOW) == current
