@@ -33,6 +33,7 @@ from appliance.node.status.formatting import (
     format_member_request,
     format_study_metric,
     format_time_left,
+    running_studies,
 )
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import PLANNED_ABSENCE, Status
@@ -280,14 +281,20 @@ def _add_model_rows(grid: Table, state: Status, *, brief: bool) -> None:
     grid.add_row("trend", Text(state.trend))
 
 
+def _detailed_studies(state: Status) -> list[tuple[StudyView, str]]:
+    """Return the running studies if there are several, or else the one that trained last, each with a line prefix."""
+    running = running_studies(state.studies)
+    if len(running) > 1:
+        return [(study, f"{study.name}: ") for study in running]
+    return [(study, "") for study in state.studies if study.name == state.study]
+
+
 def _describe_participation(state: Status) -> Iterator[str]:
-    """Yield a line for each site that was not in every round of the study that trained last."""
-    for study in state.studies:
-        if study.name != state.study:
-            continue
+    """Yield a line for each site that was not in every round of a study."""
+    for study, prefix in _detailed_studies(state):
         for site, participation in study.participation.items():
             if participation.present < participation.rounds:
-                yield f"{site} {participation.text}"
+                yield f"{prefix}{site} {participation.text}"
 
 
 def _render_details(state: Status, *, brief: bool) -> Table:
@@ -297,8 +304,9 @@ def _render_details(state: Status, *, brief: bool) -> Table:
         _add_model_rows(grid, state, brief=brief)
 
     activity = state.underway
-    for study in state.studies:
-        if study.left_s is not None:
+    running = running_studies(state.studies)
+    for study in running:
+        if study.left_s is not None and len(running) == 1:  # otherwise the table of studies has it
             time_left = format_time_left(study).capitalize()
             ends_with_command = "p2pfl-node " in activity and not activity.endswith(".")
             separator = "\n" if ends_with_command else " "
@@ -315,7 +323,7 @@ def _render_details(state: Status, *, brief: bool) -> Table:
 
 
 def _add_round_rows(grid: Table, state: Status) -> None:
-    """Add the current waits, the training device, and the absences and notes of the study that trained last."""
+    """Add the current waits, the training device, and the studies' absences and notes."""
     for wait in state.waiting:
         duration = format_duration(wait.since_s)
         if wait.until_s is not None:
@@ -327,10 +335,10 @@ def _add_round_rows(grid: Table, state: Status) -> None:
     absences = [textwrap.fill(text, NOTICE_WIDTH, subsequent_indent="  ") for text in _describe_participation(state)]
     _add_rows(grid, "rounds", absences)
 
-    for study in state.studies:
-        if study.name == state.study:
-            _add_rows(grid, "notes", [textwrap.fill(note, NOTICE_WIDTH) for note in study.notes])
-            break
+    notes = []
+    for study, prefix in _detailed_studies(state):
+        notes += [textwrap.fill(prefix + note, NOTICE_WIDTH) for note in study.notes]
+    _add_rows(grid, "notes", notes)
 
 
 def _add_cluster_rows(grid: Table, state: Status, *, brief: bool) -> None:

@@ -66,9 +66,14 @@ def most_complete_lineage(lineages: Iterable[list[LineageEntry]]) -> list[Lineag
 
 def is_retraining(status: Status) -> bool:
     """Return whether a node is training for a round for which it already has an update. That must never happen."""
-    is_training = status.progress is not None
-    has_update = status.update is not None and status.update.round == status.round
-    return is_training and has_update
+    update = status.update
+    if update is None or status.nodes[status.node].training != update.study:
+        return False
+
+    for study in status.studies:
+        if study.name == update.study and study.round is not None:
+            return update.round > study.round
+    return False
 
 
 def fetch_elections(node: NodeProcess) -> list[RoleChange]:

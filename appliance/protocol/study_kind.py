@@ -19,8 +19,6 @@ class StudyKind:
         min_rollback_gain: the relative gain over the untrained model that the best model needs, before losing that
             gain causes a rollback.
         needs_all_sites: whether every sum needs the same sites, and all of them. Otherwise a quorum closes a round.
-        runs_between_rounds: whether the study interrupts another study at the end of a round. The other study resumes
-            afterwards.
         name: the noun for this kind of study, in messages.
         verb: what the study does, in messages.
         version_noun: what a round commits, in messages.
@@ -31,7 +29,6 @@ class StudyKind:
     untrained_rounds: int = 0
     min_rollback_gain: float = 0.0
     needs_all_sites: bool = False
-    runs_between_rounds: bool = False
     name: str = "training"
     verb: str = "train"
     version_noun: str = "model"
@@ -51,7 +48,6 @@ BOOSTING = StudyKind(
 ANALYSIS = StudyKind(
     has_model=False,
     needs_all_sites=True,
-    runs_between_rounds=True,
     name="analysis",
     verb="run",
     version_noun="sum",

@@ -34,7 +34,7 @@ def try_restart(site: ProgramSite, first_round: WorkOrder, initial: bytes, updat
     except PrivacyError:
         return "the script has started again; the budget allows no round 2"
     except OperatorError as error:
-        raise error.with_context("after a restart, as follows a pause or another study's turn") from None
+        raise error.with_context("after a restart, as follows a pause or another study's work") from None
 
     work = "evaluated the model" if order.kind == FINAL_EVALUATION else "trained round 2"
     return f"the script has started again, and {work}"

@@ -1,12 +1,11 @@
 """``p2pfl-node study``: starts, approves, inspects and controls studies."""
 
 import functools
+import sys
 import textwrap
 from pathlib import Path
-from typing import Literal
 
 import click
-import msgspec
 from rich.text import Text
 
 from appliance.cli.shared.bundles import find_local_bundle, naming_draft
@@ -63,6 +62,8 @@ from appliance.study_setup.initial_schema import missing_schema_warning
 from appliance.study_setup.study_file import load_study, read_initial_model
 
 name_argument = click.argument("name")
+checked_name_argument = click.argument("name", metavar="NAME", required=False)
+"""A name that ``_require_name`` demands, with an error that lists the studies."""
 
 
 @click.group(
@@ -284,33 +285,61 @@ def _print_commands(views: list[StudyView]) -> None:
         click.echo(with_config("\nto remove an archived study from this site: p2pfl-node study delete NAME"))
 
 
-def _add_state_command(action: Literal["pause", "resume", "stop"], help_text: str, confirmation: str) -> None:
-    """Register a command that pauses, resumes or stops a study."""
-    examples = {f"{action.capitalize()} the study named risk": f"p2pfl-node study {action} risk"}
+def _require_name(api: NodeApi, name: str | None) -> str:
+    """Return the name of the study that a command changes. Raises a usage error if there is none."""
+    if name is not None:
+        return name
 
-    @study.command(name=action, help=help_text, examples=examples)
-    @config_option
-    @name_argument
-    def set_state(file: Path, name: str) -> None:
-        api = NodeApi(load(file).state)
-        request = msgspec.convert({"type": "Steer", "study": name, "to": action}, SetStudyState)
-        api.submit_request(request)
-        click.echo(confirmation.format(name))
+    names = [details.view.name for details in api.studies(archived=False) if details.view.state != "finished"]
+    choices = f" Name one study: {format_names(names, 'or')}." if names else ""
+    raise click.UsageError(f"Missing argument 'NAME'.{choices}")
 
 
-_add_state_command(
-    "pause",
-    help_text="Pause a study; other studies train meanwhile.",
-    confirmation="the study {} is paused",
+@study.command(
+    short_help="Pause a study. The sites keep their work.",
+    examples={"Pause the study named risk": "p2pfl-node study pause risk"},
 )
-_add_state_command(
-    "resume",
-    help_text="Return a paused study to the queue.",
-    confirmation="the study {} is resumed and continues when its turn comes",
-)
-_add_state_command(
-    "stop", help_text="Stop a study permanently. Its models are kept.", confirmation="stopped the study {}"
-)
+@config_option
+@checked_name_argument
+@click.option("--yes", is_flag=True, help="Confirm the action without prompting.")
+def pause(file: Path, name: str | None, *, yes: bool) -> None:
+    """Pause a study. A site saves a checkpoint if the study's code can resume, and otherwise finishes its work.
+
+    Code that keeps its state only in memory loses that state if another study trains at its site meanwhile. The command
+    warns of this first, and on a terminal it asks for confirmation.
+    """
+    api = NodeApi(load(file).state)
+    name = _require_name(api, name)
+    for details in api.studies(archived=False, name=name):
+        if details.view.name == name and details.view.pause_warning:
+            click.echo(format_warning(details.view.pause_warning), err=True)
+            if not yes and sys.stdin.isatty():
+                click.confirm("Pause it?", abort=True)
+
+    api.submit_request(SetStudyState(name, "pause"))
+    click.echo(f"the study {name} is paused")
+
+
+@study.command(examples={"Resume the study named risk": "p2pfl-node study resume risk"})
+@config_option
+@checked_name_argument
+def resume(file: Path, name: str | None) -> None:
+    """Resume a paused study."""
+    api = NodeApi(load(file).state)
+    name = _require_name(api, name)
+    api.submit_request(SetStudyState(name, "resume"))
+    click.echo(f"the study {name} is resumed")
+
+
+@study.command(examples={"Stop the study named risk": "p2pfl-node study stop risk"})
+@config_option
+@checked_name_argument
+def stop(file: Path, name: str | None) -> None:
+    """Stop a study permanently. Its models are kept."""
+    api = NodeApi(load(file).state)
+    name = _require_name(api, name)
+    api.submit_request(SetStudyState(name, "stop"))
+    click.echo(f"stopped the study {name}")
 
 
 @study.command(
@@ -319,14 +348,16 @@ _add_state_command(
     examples={"Stop waiting for the slow sites of the study risk": "p2pfl-node study end-wait risk"},
 )
 @config_option
-@name_argument
-def end_wait(file: Path, name: str) -> None:
-    """Let a study's open round close at its deadline, although sites are still training.
+@checked_name_argument
+def end_wait(file: Path, name: str | None) -> None:
+    """Let a study's open round close at its deadline, although sites are still training or busy with another study.
 
-    Any member may do this, because the round holds up all other studies. The slow sites lose this round's training.
-    The next round waits for them again. If the quorum needs them, this is refused: pause the study instead.
+    Any member may do this. Those sites take no part in this round, and lose their work for it. The next round waits for
+    them again. If the quorum needs them, the command fails.
     """
-    NodeApi(load(file).state).end_wait(name)
+    api = NodeApi(load(file).state)
+    name = _require_name(api, name)
+    api.end_wait(name)
     click.echo(f"the open round of {name} waits only until its deadline")
 
 

@@ -15,14 +15,12 @@ from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.shared.summary_output import print_best_model
 from appliance.cli.study.code import review_code
 from appliance.cli.study.site_review import review_site
-from appliance.common.absence_reasons import format_names
 from appliance.common.wrapping import WIDTH, format_warning
 from appliance.config.config import Config, load
 from appliance.node.status.formatting import (
     describe_command,
     describe_result,
     describe_study,
-    pause_command,
 )
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk import approval
@@ -149,14 +147,9 @@ def _format_command(command: ReviewCommand) -> str:
 
 
 def describe_wait(view: StudyView) -> Iterator[str]:
-    """Yield the command that ends a study's pause or its wait in the queue, even if it still lacks approvals."""
+    """Yield the command that ends a study's pause or its wait for another study."""
     lacks_approvals = view.lacks > 0
     if view.command and not lacks_approvals:
         yield with_config(describe_command(view))
     if view.has_result:
         yield with_config(describe_result(view))
-    if lacks_approvals and view.behind:
-        yield f"once approved, it is queued behind {format_names(view.behind)}"
-        if view.may_pause_ahead:
-            command = with_config(pause_command(view.behind))
-            yield f"to train {view.name} first: {command}"

@@ -26,6 +26,7 @@ from appliance.config.config import load
 from appliance.node.status.formatting import (
     APPROVAL_GRACE_S,
     describe_absent_sites,
+    describe_busy_sites,
     describe_command,
     describe_result,
     format_duration,
@@ -348,7 +349,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             if view is not None:
                 failure_timer.require_working_code(status, view, responded_at)
                 notices = dict(_notices(status, view))
-                _update_bar(progress, view, format_steps(status))
+                _update_bar(progress, view, _format_own_steps(status, view))
 
         _log_new_notices(progress, notices, reported)
         reported = notices
@@ -430,10 +431,11 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
     if view.grace_left_s:
         yield ("grace", *view.grace_left_s), [f"{view.name} is {_describe_grace(view)}"]
 
-    for study in status.studies:  # another study's round holds up this one too
-        if wait := study.extended_wait:
-            lines = [*_wrap_prose(f"{study.name}: {wait.text}"), *_wrap_prose(wait.advice, prefix="  ")]
-            yield ("extended", study.name, wait.advice), lines
+    if wait := view.extended_wait:
+        lines = _wrap_prose(f"{view.name}: {wait.text}")
+        if wait.advice:
+            lines += _wrap_prose(wait.advice, prefix="  ")
+        yield ("extended", wait.advice), lines
 
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
         return  # the progress bar shows the missing approvals, and automatic approvals are about to arrive
@@ -491,6 +493,14 @@ def _describe_grace(view: StudyView) -> str:
     return f"waiting for {format_names(view.grace_left_s)} (grace period: {format_duration(left_s)} left)"
 
 
+def _format_own_steps(status: Status, view: StudyView) -> str:
+    """Format this site's steps, unless they belong to another study."""
+    own = status.nodes.get(status.node)
+    if own is not None and own.training not in (None, view.name):
+        return ""
+    return format_steps(status)
+
+
 def _update_bar(progress: ProgressReporter, view: StudyView, own_steps: str) -> None:
     if view.state == "finished":
         program = "the script's end" if view.is_script_running else "the ServerApp"
@@ -504,6 +514,7 @@ def _update_bar(progress: ProgressReporter, view: StudyView, own_steps: str) -> 
         step = "the final evaluation"
     else:
         step = view.step or view.phrase
-    parts = (step, own_steps, _describe_grace(view) or format_time_left(view), format_study_metric(view))
+    wait = _describe_grace(view) or describe_busy_sites(view.sites)
+    parts = (step, own_steps, wait or format_time_left(view), format_study_metric(view))
     text = ", ".join(part for part in parts if part)
     progress.update(text, view.trained_rounds, view.max_rounds or None)

@@ -381,7 +381,7 @@ class StudyState:
     def preempt(self, other: Study) -> None:
         """Pause this study if it is a trial and ``other``, which has committed a model, is not.
 
-        A trial that an operator has resumed stays in the queue until it has had its turn.
+        A trial that an operator has resumed stays open, and trains once no other study does.
         """
         if not self.study.is_trial or other.is_trial:
             return

@@ -139,7 +139,7 @@ def _collect_updates(cluster: LocalCluster) -> dict[NodeName, UpdateView] | None
     """Return every participant's update once all have finished training."""
     updates = {}
     for status in fetch_statuses(cluster.nodes):
-        if status.update is not None and status.update.round == 1:
+        if status.update is not None and status.update.study_round == 1:
             updates[status.node] = status.update
     return updates if len(updates) == NODES else None
 

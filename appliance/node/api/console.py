@@ -176,7 +176,8 @@ def _change_key(status: Status) -> object:
     studies = [(study.name, study.text, study.approvals, study.metrics, study.notes) for study in status.studies]
     membership = status.member_requests, status.member_changes, status.trust_notice
     progress = None if status.progress is None else round(status.progress, 1)
-    return consensus, training, health, problems, studies, membership, progress
+    work = [node.text for node in status.nodes.values() if node.transfer is None]
+    return consensus, training, health, work, problems, studies, membership, progress
 
 
 class EventStreamHandler:

@@ -22,6 +22,7 @@ from appliance.node.status.host_diagnostics import compute_clock_skew
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.sdk.views.models import EvaluationView, LineageEntry
 from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyPhase, StudyView
 
 
@@ -108,6 +109,7 @@ class _NodeCollector(Collector):
         yield _gauge("overdue_seconds", "Time for which a new global model has been overdue", status.overdue_s)
         yield _study_problem_gauge(status.problems)
         yield from _participation_gauges(self._unfinished)
+        yield _site_work_gauge(status)
 
         missing = {site: float(status.nodes[site].state == "missing") for site in status.sites}
         yield _labelled_gauge("site_missing", "1 if the site is expected to participate but does not", "site", missing)
@@ -159,6 +161,16 @@ class _NodeCollector(Collector):
         yield _gauge("state_free_bytes", "Free space on the file system of the state directory", disk.free)
         yield _gauge("state_size_bytes", "Size of the file system of the state directory", disk.total)
         yield _gauge("reply_keys_ready", "Number of pre-generated RSA reply keys", status.reply_keys_ready)
+
+
+def _site_work_gauge(status: Status) -> Metric:
+    help_text = "1 for each study on which a site is working"
+    gauge = GaugeMetricFamily("p2pfl_site_working", help_text, labels=["site", "study"])
+    for site, node in status.nodes.items():
+        for study in (node.training, node.analysis):
+            if study is not None:
+                gauge.add_metric([site, study], 1.0)
+    return gauge
 
 
 def _is_any_unverified(studies: Iterable[StudyView]) -> bool:

@@ -27,10 +27,10 @@ from appliance.node.status.cluster_health import (
     find_absence,
     find_path_failures,
     has_quorum,
+    studies_without,
     summarize_health,
 )
 from appliance.node.status.formatting import (
-    active_study,
     as_sentence,
     build_quality_view,
     describe_activity,
@@ -40,6 +40,7 @@ from appliance.node.status.formatting import (
     explain_proposals,
     format_duration,
     format_steps,
+    running_studies,
 )
 from appliance.node.status.host_diagnostics import cluster_name_mismatches, host_problems
 from appliance.node.status.problem_views import for_host, report
@@ -74,9 +75,11 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
         if round_progress:
             round_progress += f" {own_progress}"
 
+    has_several_studies = len(running_studies(status.studies)) > 1
     for study in status.studies:
         if wait := study.extended_wait:
-            sentences = f" {wait.text} {wait.advice}"
+            prefix = f" {study.name}:" if has_several_studies else ""
+            sentences = f"{prefix} {wait.text} {wait.advice}".rstrip()
             underway += sentences
             if round_progress:
                 round_progress += sentences
@@ -288,18 +291,19 @@ def _down_problem(status: Status, node: NodeName) -> Problem:
 
 def _site_problems(status: Status) -> Iterator[ProblemView]:
     """Yield a problem for each site with an unplanned absence that no other problem explains."""
-    blocking = blocking_sites(status)
     failures = find_path_failures(status)
     has_fault = bool(_ABSENCE_FAULT_AREAS.intersection(status.fault_areas))
-    study = active_study(status.studies)
-    study_name = "NAME" if study is None else study.name
 
     nodes = {*status.peers, *status.sites} - cluster_name_mismatches(status)
     for node in sorted(nodes):
         site = find_absence(status, node)
         if site is None:
             continue
-        budget_blocks_study = site.absence == "privacy" and node in blocking  # the fault's advice is only to wait
+
+        studies = studies_without(status, node)
+        study_name = studies[0].name if studies else "NAME"
+        is_blocking = any(node in blocking_sites(status, study) for study in studies)
+        budget_blocks_study = site.absence == "privacy" and is_blocking  # the fault's advice is only to wait
         if node == status.node and has_fault and not budget_blocks_study:
             continue
 
@@ -318,7 +322,7 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
         view = report(
             for_host(problem, status, node),
             node=node,
-            stops=node in blocking,
+            stops=is_blocking,
             reason=site.reason,
             local=status.node,
             leader=status.leader,

@@ -1,7 +1,7 @@
 """Human-readable text for durations, study and round progress, and model metrics."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from appliance.common.absence_reasons import (
     NOT_READY_REASONS,
@@ -9,7 +9,7 @@ from appliance.common.absence_reasons import (
     format_names,
     format_training_progress,
 )
-from appliance.common.ids import StudyName
+from appliance.common.ids import NodeName, StudyName
 from appliance.common.shell import format_command
 from appliance.common.sizes import format_rate, format_size
 from appliance.protocol.metric_noise import Margins, format_interval
@@ -18,7 +18,7 @@ from appliance.protocol.model_metadata import ANALYSIS_ROUND, FINAL_EVALUATION, 
 from appliance.sdk.views.members import MemberChangeView, MemberRequestView
 from appliance.sdk.views.models import QualityView
 from appliance.sdk.views.status import Status, TransferView
-from appliance.sdk.views.studies import StudyView
+from appliance.sdk.views.studies import SiteView, StudyView
 
 SECONDS_PER_DAY = 86_400
 SECONDS_PER_HOUR = 3600
@@ -86,6 +86,20 @@ def describe_absent_sites(study: StudyView) -> str:
     present = total - sum(map(len, sites_by_reason.values()))
     groups = [f"{format_names(sites)} ({reason})" for reason, sites in sites_by_reason.items()]
     return f"{present} of {total} sites took part; missing: {', '.join(groups)}"
+
+
+def describe_busy_sites(sites: Mapping[NodeName, SiteView]) -> str:
+    """Return a text such as "node1 and node2 are busy with loans"; empty if no site does another study's work first."""
+    sites_by_study: dict[StudyName, list[NodeName]] = {}
+    for site, view in sites.items():
+        if view.busy_with is not None:
+            sites_by_study.setdefault(view.busy_with, []).append(site)
+
+    clauses = []
+    for study, names in sites_by_study.items():
+        are = "is" if len(names) == 1 else "are"
+        clauses.append(f"{format_names(names)} {are} busy with {study}")
+    return "; ".join(clauses)
 
 
 def with_privacy(state: str, privacy: str) -> str:
@@ -162,22 +176,12 @@ def has_approvals(study: StudyView) -> bool:
     return not study.lacks
 
 
-def active_study(studies: Sequence[StudyView]) -> StudyView | None:
-    """Return the study that is training or computing a sum; None if no study is."""
-    for study in studies:
-        if study.state == "training":
-            return study
-    return None
+def running_studies(studies: Sequence[StudyView]) -> list[StudyView]:
+    """Return the studies that are training or computing sums."""
+    return [study for study in studies if study.state == "training"]
 
 
-def active_or_first_study(studies: Sequence[StudyView]) -> StudyView | None:
-    """Return the active study, or else the first of the studies; None if there are no studies."""
-    if not studies:
-        return None
-    return active_study(studies) or studies[0]
-
-
-def _queued_studies(status: Status) -> list[StudyView]:
+def _open_studies(status: Status) -> list[StudyView]:
     return [study for study in status.studies if study.state in ("training", "waiting")]
 
 
@@ -193,10 +197,10 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
             return None
         return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
 
-    if queue := _queued_studies(status):
-        if any(has_approvals(study) for study in queue):
+    if open_studies := _open_studies(status):
+        if any(has_approvals(study) for study in open_studies):
             return None
-        return _explain_unapproved(status, queue)
+        return _explain_unapproved(status, open_studies)
 
     paused = [study for study in status.studies if study.state == "paused"]
     # A trial that has given way to another study is named only if the cluster has no other study.
@@ -221,14 +225,14 @@ def explain_proposals(proposals: Sequence[StudyView], *, has_studies: bool) -> t
     return "No study has started yet.", f"{newest.name} {newest.text}."
 
 
-def _explain_unapproved(status: Status, queue: Sequence[StudyView]) -> tuple[str, str]:
-    """Return the headline and the explanation for a queue in which every study lacks approvals."""
-    has_training = any(study.kind.has_model for study in queue)
+def _explain_unapproved(status: Status, open_studies: Sequence[StudyView]) -> tuple[str, str]:
+    """Return the headline and the explanation for open studies that all lack approvals."""
+    has_training = any(study.kind.has_model for study in open_studies)
     headline = "Not training yet." if has_training else "Not running yet."
 
-    names = format_names([study.name for study in queue])
-    are = "is" if len(queue) == 1 else "are"
-    has_too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in queue)
+    names = format_names([study.name for study in open_studies])
+    are = "is" if len(open_studies) == 1 else "are"
+    has_too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in open_studies)
     awaited = "more sites" if has_too_few_sites else "approvals"
     return headline, f"{names} {are} waiting for {awaited}."
 
@@ -253,10 +257,14 @@ def describe_activity(status: Status) -> str:
             return f"Round {status.study_round} is waiting for a leader."
         return "The next round is waiting for a leader."
 
-    approved = [study for study in _queued_studies(status) if has_approvals(study)]
-    current = active_or_first_study(approved)
-    if current is None:
+    running = running_studies(status.studies)
+    if len(running) > 1:
+        return " ".join(_describe_named_round(study) for study in running)
+
+    candidates = running or [study for study in _open_studies(status) if has_approvals(study)]
+    if not candidates:
         return "The initial model is being prepared."
+    current = candidates[0]
     if not current.kind.has_model:
         return _describe_sum(current)
 
@@ -264,8 +272,23 @@ def describe_activity(status: Status) -> str:
         study_suffix = f" of {current.name}" if len(status.studies) > 1 else ""
         return f"The initial model{study_suffix} is being prepared."
     if current.state == "waiting":
-        return f"{current.name} is next."
+        return f"The study {current.name} {current.text}."
     return _describe_round(status, current)
+
+
+def _describe_named_round(study: StudyView) -> str:
+    """Describe the round of one of several running studies."""
+    if not study.kind.has_model:
+        return _describe_sum(study)
+    if progress := _describe_training_sites(study, study.sites):
+        return f"Round {study.study_round} of {study.name}: {progress}"
+    if busy := describe_busy_sites(study.sites):
+        return f"The study {study.name} waits: {busy}."
+    if study.is_ending or study.only_judges:
+        return f"The sites are evaluating the model of {study.name}."
+    if study.study_round is None:
+        return f"The sites are computing statistics for {study.name}."
+    return f"Round {study.study_round} of {study.name} is next."
 
 
 def _describe_sum(study: StudyView) -> str:
@@ -288,7 +311,7 @@ def _describe_round(status: Status, study: StudyView) -> str:
         progress = format_training_progress(len(sites), pending, FINAL_EVALUATION)
         return f"{progress}."
 
-    is_open = any(site.state in ("training", "finished") for site in status.sites.values())
+    is_open = any(site.state in ("training", "finished") or site.busy_with for site in status.sites.values())
     if study.is_ending:
         if is_open:
             return "The sites are evaluating the final model."
@@ -307,24 +330,32 @@ def _describe_round(status: Status, study: StudyView) -> str:
 
 
 def describe_round_progress(status: Status) -> str:
-    """Describe the open training round, e.g. "all 5 sites are training."; "" if no training round is open."""
-    study = active_study(status.studies)
-    if study is None or status.leader is None:
+    """Describe the only running study's training round, e.g. "all 5 sites are training."; otherwise return ""."""
+    running = running_studies(status.studies)
+    if len(running) != 1 or status.leader is None:
         return ""
+    return _describe_training_sites(running[0], status.sites)
+
+
+def _describe_training_sites(study: StudyView, sites: Mapping[NodeName, SiteView]) -> str:
+    """Describe how far the sites are in a study's training round; "" if no such round has begun."""
     is_evaluating = study.is_ending or study.only_judges
     if study.study_round is None or is_evaluating:
         return ""
 
-    training = [node for node, site in status.sites.items() if site.state == "training"]
-    finished = [node for node, site in status.sites.items() if site.state == "finished"]
-    expected = len(training) + len(finished)
+    training = [node for node, site in sites.items() if site.state == "training"]
+    finished = [node for node, site in sites.items() if site.state == "finished"]
+    busy = [node for node, site in sites.items() if site.busy_with is not None]
+    expected = len(training) + len(finished) + len(busy)
     if not expected:
         return ""
 
-    are_all_training = not finished and not study.validation_only
+    if busy and not training:
+        return f"{describe_busy_sites(sites)}."
+    are_all_training = len(training) == expected and not study.validation_only
     if are_all_training and expected > 1:
         return f"all {expected} sites are training."
-    return f"{format_training_progress(expected, training)}."
+    return f"{format_training_progress(expected, [*training, *busy])}."
 
 
 def describe_trend(status: Status) -> str:

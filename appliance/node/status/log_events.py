@@ -10,9 +10,8 @@ from appliance.common.problems.studies import LEFT_OUT, UPDATES_MISSING
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.federation.studies.state import StudyState
-from appliance.node.status.cluster_health import find_absence, has_quorum
+from appliance.node.status.cluster_health import find_absence, has_quorum, studies_without
 from appliance.node.status.diagnostics import EXPIRY_KINDS
-from appliance.node.status.formatting import active_study
 from appliance.node.status.site_participation import absences
 from appliance.node.status.waits import Component
 from appliance.protocol.model_metadata import GlobalModel
@@ -73,10 +72,10 @@ class ProblemLogger:
 
 def _find_concerned_study(problem: ProblemView, status: Status) -> StudyName | None:
     """Return the study without which a problem is no longer visible; None for a problem of a node or the cluster."""
-    if problem.kind not in _ROUND_ABSENCES:
+    if problem.kind not in _ROUND_ABSENCES or problem.node is None:
         return problem.study
-    study = active_study(status.studies)
-    return None if study is None else study.name
+    studies = studies_without(status, problem.node)
+    return studies[0].name if studies else None
 
 
 def _describe_outcome(key: _Key, name: StudyName | None, status: Status) -> str:
@@ -93,9 +92,9 @@ def _describe_outcome(key: _Key, name: StudyName | None, status: Status) -> str:
     if study.state in ("finished", "paused"):
         return f"No longer applies, because {name} is {study.state}"
 
-    has_lost_turn = kind in _ROUND_ABSENCES and study.state != "training"
+    has_no_round = kind in _ROUND_ABSENCES and study.state != "training"
     is_missing = node is not None and find_absence(status, node) is not None
-    if has_lost_turn or is_missing or not has_quorum(status):
+    if has_no_round or is_missing or not has_quorum(status):
         return "No longer reported"
     return "Resolved"
 

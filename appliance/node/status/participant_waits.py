@@ -34,7 +34,10 @@ def _describe_job(core: NodeCore, job: Job) -> WaitReason:
     plan = job.plan
     trains = plan.kind == TRAINING_ROUND and plan.study.trains_at(core.node)
     activity = "training" if trains else "computing statistics"
-    return WaitReason(reason=f"{activity} for {plan.name}", since=job.started_at, until=None)
+    reason = f"{activity} for {plan.name}"
+    if len(core.board.rounds) > 1:
+        reason += f" of {job.study}"
+    return WaitReason(reason=reason, since=job.started_at, until=None)
 
 
 def _describe_round(core: NodeCore, round_: RoundParticipation, now: Monotonic) -> WaitReason | None:

@@ -2,7 +2,7 @@
 
 Reports are unverified and are shown as the peer's own claims. Only ``lacks`` and ``problems`` (the site can't
 train) affect a decision: whether a leader could complete a round, and so whether to replace a stalled one.
-``programs`` tells the scheduler which studies can take turns.
+``programs`` tells the scheduler which studies can share the site.
 """
 
 import os

@@ -1,14 +1,15 @@
-"""Builds each member's state in the current round."""
+"""Builds each member's state in the studies' rounds, and the work that it does."""
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import TypeVar
 
-from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
+from msgspec.structs import replace
+
+from appliance.common.absence_reasons import OFFLINE_REASONS, PLANNED_ABSENCES, Absence
 from appliance.common.data_problems import TABLE_FAILURES, is_failure
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.participation import RoundParticipation
-from appliance.federation.studies.index import find_latest_training
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
@@ -19,22 +20,9 @@ from appliance.sdk.views.studies import SiteView
 _Reported = TypeVar("_Reported", SiteProblem, SiteReadiness)
 
 
-def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
-    """Return the study whose round is open, an analysis between two sums, or else the study that trained last."""
-    announcement = core.participant.round_announcement
-    if announcement is not None:
-        return core.studies.by_name.get(announcement.study)
-
-    latest = core.studies.current
-    if latest is not None and latest.state == "open":
-        up = {core.node, *peers.live}
-        if up.issuperset(latest.fixed_sites):
-            return latest
-
-    trained = core.studies.latest_training
-    if trained is not None and trained.state == "finished":  # it may have used the interval of another study
-        return find_latest_training(list(core.studies.select(core.board.rounds).values())) or trained
-    return trained
+def running_states(core: NodeCore) -> list[StudyState]:
+    """Return the studies that have begun and wait for no other study, in the order of their starts."""
+    return [core.studies.by_name[round_.study] for round_ in core.board.active if round_.plan.head is not None]
 
 
 def current_data_problems(core: NodeCore, node: NodeName, reported: Iterable[_Reported]) -> dict[StudyName, _Reported]:
@@ -50,32 +38,85 @@ def current_data_problems(core: NodeCore, node: NodeName, reported: Iterable[_Re
     return problems
 
 
-def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
-    """Return each member's state in the open round, as announced by the leader.
+def with_work(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, NodeView]:
+    """Add to the views of the live nodes on which studies they are working."""
+    views = dict(nodes)
+    for site in peers.live & core.board.reports.keys():
+        report = core.board.reports[site]
+        training = report.training if _is_training(core, site, report.training) else None
+        view = views.get(site, NodeView())
+        views[site] = replace(view, training=training, analysis=report.analysis, is_loading=report.is_loading)
+
+    own = views.get(core.node, NodeView())
+    if job := core.scheduler.training:
+        own = replace(own, training=job.study, is_loading=job.is_loading)
+    if job := core.scheduler.analysis:
+        own = replace(own, analysis=job.study)
+    views[core.node] = own
+    return views
+
+
+def _is_training(core: NodeCore, site: NodeName, study: StudyName | None) -> bool:
+    """Return whether a site is working on the study that it has reported. It also reports the one that it did last."""
+    if study is None:
+        return False
+    round_ = core.board.rounds.get(study)
+    if round_ is None:
+        return True  # the study was paused, and the site finishes its work
+    if site in round_.finished or site in round_.absent:
+        return False
+    return round_.needs_updates and core.membership.now >= round_.begins_at
+
+
+def cluster_site_views(
+    core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]
+) -> dict[NodeName, SiteView]:
+    """Return each member's state in all running studies together, or else in the study that trained last."""
+    running = running_states(core)
+    if not running:
+        return site_views(core, peers, nodes, core.studies.latest_training)
+
+    candidates: dict[NodeName, list[SiteView]] = {}
+    for state in running:
+        for site, view in site_views(core, peers, nodes, state).items():
+            candidates.setdefault(site, []).append(view)
+    return {site: min(views, key=_display_priority) for site, views in candidates.items()}
+
+
+def _display_priority(view: SiteView) -> int:
+    """Return a sort key by which a fault comes before work, and work before a planned absence."""
+    if view.state == "missing" and view.absence not in PLANNED_ABSENCES:
+        return -1
+    return ("training", "finished", "missing", "waiting").index(view.state)
+
+
+def site_views(
+    core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView], study: StudyState | None
+) -> dict[NodeName, SiteView]:
+    """Return each member's state in a study's next round, from the sites' reports.
 
     Between rounds, use the absences of the last round, updated with the members' later reports.
     """
-    current = current_state(core, peers)
-    round_ = None if current is None else core.board.rounds.get(current.study.name)
-    if round_ is not None and (core.leader is None or core.membership.now < round_.begins_at):
+    round_ = None if study is None else core.board.rounds.get(study.study.name)
+    if round_ is not None and not _has_begun(core, round_):
         round_ = None
 
     # Each of the following steps overrides the earlier steps.
     peer_states = peers.states()
     views = _working_views(core, (core.node, *peer_states), round_)
 
-    absent = _round_absences(core, peers, nodes, current, round_)
+    absent = _round_absences(core, peers, nodes, study, round_)
     for member in absent.keys() & views.keys():
-        has_refused = current is not None and current.approvals.get(member) is False
+        has_refused = study is not None and study.approvals.get(member) is False
         if has_refused:
             views[member] = SiteView.missing("refused")
         else:
             views[member] = SiteView.missing(absent[member])
 
-    if current is not None:
-        has_own_sites = current.study.kind.needs_all_sites or current.study.privacy.sites
+    if study is not None:
+        has_own_sites = study.study.kind.needs_all_sites or study.study.privacy.sites
         if has_own_sites:
-            outside_study = views.keys() - current.sites(core.aggregator.membership.sites)
+            outside_study = views.keys() - study.sites(core.aggregator.membership.sites)
             for member in outside_study:
                 views[member] = SiteView("waiting")
 
@@ -89,6 +130,21 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
     return dict(sorted(views.items()))
 
 
+def _has_begun(core: NodeCore, round_: RoundParticipation) -> bool:
+    if core.leader is None or round_.plan.head is None or round_.study in core.board.conflicts:
+        return False
+    return core.membership.now >= round_.begins_at
+
+
+def find_other_work(core: NodeCore, round_: RoundParticipation, site: NodeName) -> StudyName | None:
+    """Return the study whose work a site does before that of a round; None if there is none."""
+    report = core.board.reports.get(site)
+    if report is None or site not in round_.queued:
+        return None
+    study = report.training if round_.plan.study.kind.has_model else report.analysis
+    return None if study == round_.study else study
+
+
 def _working_views(
     core: NodeCore, members: Collection[NodeName], round_: RoundParticipation | None
 ) -> dict[NodeName, SiteView]:
@@ -98,7 +154,11 @@ def _working_views(
 
     views = dict.fromkeys(members, SiteView("finished"))
     for member in core.membership.still_training(round_):
-        if member in views:
+        if member not in views:
+            continue
+        if other := find_other_work(core, round_, member):
+            views[member] = SiteView("waiting", busy_with=other)
+        else:
             views[member] = SiteView("training")
     return views
 
@@ -107,7 +167,7 @@ def _round_absences(
     core: NodeCore,
     peers: PeerLiveness,
     nodes: Mapping[NodeName, NodeView],
-    current: StudyState | None,
+    study: StudyState | None,
     round_: RoundParticipation | None,
 ) -> dict[NodeName, Absence]:
     """Return the sites that are absent from the open round or, between rounds, would be absent from the next round."""
@@ -115,16 +175,16 @@ def _round_absences(
     if round_ is not None:
         absent.update(core.membership.absent(round_))
         absent.update(unable_to_train(peers.live, nodes))
-    if current is None or current.state != "open":
+    if study is None or study.state != "open":
         return absent
 
-    if round_ is None and current.lineage.head is not None:
-        last_absent = {} if current.study.kind.needs_all_sites else current.lineage.head.absent
+    if round_ is None and study.lineage.head is not None:
+        last_absent = {} if study.study.kind.needs_all_sites else study.lineage.head.absent
         absent = _current_absences(last_absent, up={core.node, *peers.live}, nodes=nodes)
 
     for node, view in nodes.items():
-        problem = view.data_problems.get(current.study.name)
-        is_unready = view.readiness_problems.get(current.study.name) in TABLE_FAILURES
+        problem = view.data_problems.get(study.study.name)
+        is_unready = view.readiness_problems.get(study.study.name) in TABLE_FAILURES
         if is_failure(problem) or is_unready:  # the leader counts a site that retries as training
             absent.setdefault(node, "task")
     return absent

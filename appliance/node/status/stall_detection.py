@@ -7,7 +7,7 @@ import math
 
 from appliance.common.ids import Monotonic
 from appliance.node.status.cluster_health import spare_sites
-from appliance.node.status.formatting import explain_idle
+from appliance.node.status.formatting import explain_idle, running_studies
 from appliance.protocol.settings import Rounds
 from appliance.sdk.views.status import PLANNED_ABSENCE, Status
 
@@ -69,7 +69,8 @@ class StallTimer:
 
         version = None if status.model is None else status.model.version
         sums = sum(study.sums for study in status.studies)
-        latest_model = status.study, version, sums
+        due = [study.name for study in status.studies if study.is_due]  # each has its own deadline
+        latest_model = status.study, version, sums, due
 
         has_advanced = latest_model != self._latest_model
         if has_advanced or explain_idle(status) is not None:
@@ -102,7 +103,7 @@ def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:
     False if rounds are waiting for sites, since another leader would do no better.
 
     Args:
-        rounds: the current study's settings.
+        rounds: the settings of the study whose commit is expected first.
         overdue_s: the result of ``StallTimer.observe`` for this status.
     """
     is_follower = status.leader is not None and status.aggregator == "inactive"
@@ -112,13 +113,14 @@ def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:
     leader_had_time = status.leader_since_s > rounds.interval_s + 2 * rounds.deadline_s
     is_long_overdue = overdue_s > rounds.deadline_s
     if leader_had_time and is_long_overdue:
-        return spare_sites(status) >= 0
+        running = running_studies(status.studies)
+        return not running or any(spare_sites(status, study) >= 0 for study in running)
     return False
 
 
 def _enough_sites_can_train(status: Status) -> bool:
     active = [node for node in status.voters if status.nodes[node].state != PLANNED_ABSENCE]
-    queue = [study for study in status.studies if study.state in ("training", "waiting")]
-    if not queue:  # a cluster without studies is about to start its first one
+    open_studies = [study for study in status.studies if study.state in ("training", "waiting")]
+    if not open_studies:  # a cluster without studies is about to start its first one
         return bool(active)
-    return any(len(study.training_sites(active)) >= study.needs for study in queue)
+    return any(len(study.training_sites(active)) >= study.needs for study in open_studies)

@@ -1,11 +1,9 @@
 """Detects studies that commit nothing for longer than their settings explain, whatever the cause. Does no I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from appliance.common.ids import Monotonic, NodeName, StudyName
-from appliance.federation.rounds.aggregator_waits import STALL_TIMEOUT_S
-from appliance.node.status.formatting import active_or_first_study, has_approvals
 from appliance.node.status.stall_detection import is_transferring, max_transfer_s
 from appliance.protocol.settings import Rounds
 from appliance.sdk.views.status import Status
@@ -30,9 +28,7 @@ class _Wait:
     Attributes:
         commit: identifies the study's latest model or sum.
         elapsed_s: the time in which the study could have trained.
-        idle_s: the part of ``elapsed_s`` in which it waited for its interval.
         transfer_s: the part of ``elapsed_s`` in which sites were receiving data.
-        is_passed_over: whether it is another study's turn.
         training, finished: the sites that were seen in these states.
         training_s: for each site, the time for which it has been training since it last finished.
         waits_for: the sites that hold up the study.
@@ -40,9 +36,7 @@ class _Wait:
 
     commit: object
     elapsed_s: float = 0.0
-    idle_s: float = 0.0
     transfer_s: float = 0.0
-    is_passed_over: bool = False
     training: set[NodeName] = field(default_factory=set)
     finished: set[NodeName] = field(default_factory=set)
     training_s: dict[NodeName, float] = field(default_factory=dict)
@@ -50,7 +44,7 @@ class _Wait:
 
 
 class StudyStallDetector:
-    """Times the study whose turn it is, and studies that lost their turn without a commit, but no queued study.
+    """Times each study that has its approvals, and waits for no other study to end.
 
     Attributes:
         stalls: the studies that were stalled at the last observation.
@@ -61,51 +55,48 @@ class StudyStallDetector:
         self._waits: dict[StudyName, _Wait] = {}
         self.stalls: dict[StudyName, StallView] = {}
 
-    def skip_to(self, now: Monotonic) -> None:
-        """Leave the time since the last observation uncounted."""
-        self._observed_at = now
+    def observe(
+        self,
+        status: Status,
+        settings: Mapping[StudyName, Rounds],
+        now: Monotonic,
+        postponed: Collection[StudyName] = (),
+    ) -> None:
+        """Advance the timers by the time since the last observation, and update ``stalls``.
 
-    def observe(self, status: Status, settings: Mapping[StudyName, Rounds], now: Monotonic) -> None:
-        """Advance the timers by the time since the last observation, and update ``stalls``."""
+        Args:
+            postponed: the studies whose deadlines are being postponed. This time does not count for them.
+        """
         elapsed_s = now - self._observed_at
         self._observed_at = now
         previous_waits = self._waits
         self._waits = {}
         self.stalls = {}
 
-        open_studies = [study for study in status.studies if study.state in ("training", "waiting")]
-        runnable = [study for study in open_studies if has_approvals(study)]
-        due = active_or_first_study(runnable)
+        for study in status.studies:
+            if not study.is_due:
+                continue
 
-        for study in runnable:
             rounds = settings[study.name]
             commit = _commit_key(study)
             wait = previous_waits.get(study.name)
+            can_advance = status.leader is not None and study.name not in postponed and _is_within_hours(status, study)
+            counted_s = elapsed_s if can_advance else 0.0
             if wait is None or wait.commit != commit:
                 wait = _Wait(commit)
-            elif _could_advance(status, study, due):
-                wait.elapsed_s += elapsed_s
-                if study is due and is_transferring(status):
-                    wait.transfer_s += elapsed_s
-                if study is due and _is_between_rounds(study):
-                    wait.idle_s = min(wait.idle_s + elapsed_s, rounds.interval_s)
-
-            wait.is_passed_over = study is not due
-            # The leader gives up on a study only after this time. A shorter turn was a transition between studies.
-            min_turn_s = min(STALL_TIMEOUT_S, rounds.deadline_s) / 2
-            if wait.is_passed_over and wait.elapsed_s - wait.idle_s < min_turn_s:
-                continue
+            else:
+                wait.elapsed_s += counted_s
+                if is_transferring(status):
+                    wait.transfer_s += counted_s
 
             limit_s = stall_limit_s(rounds)
             if study.state == "training":
-                _update_awaited_sites(wait, status, study, elapsed_s, limit_s)
+                _update_awaited_sites(wait, status, study, counted_s, limit_s)
             self._waits[study.name] = wait
 
             transfer_allowance_s = min(wait.transfer_s, max_transfer_s(status, rounds))
             if wait.elapsed_s > limit_s + transfer_allowance_s:
-                self.stalls[study.name] = StallView(
-                    since_s=wait.elapsed_s, waits_for=wait.waits_for, is_passed_over=wait.is_passed_over
-                )
+                self.stalls[study.name] = StallView(since_s=wait.elapsed_s, waits_for=wait.waits_for)
 
 
 def _commit_key(study: StudyView) -> object:
@@ -113,21 +104,6 @@ def _commit_key(study: StudyView) -> object:
     if study.model is None:
         return study.sums
     return study.sums, study.model.version, study.model.digest
-
-
-def _is_between_rounds(study: StudyView) -> bool:
-    states = {site.state for site in study.sites.values()}
-    return "waiting" in states and states.isdisjoint(("training", "finished"))
-
-
-def _could_advance(status: Status, study: StudyView, due: StudyView | None) -> bool:
-    """Return whether the time that passes counts towards a study's stall. ``due`` is the study whose turn it is."""
-    if status.leader is None:
-        return False
-    is_analysis_due = due is not None and due.kind.runs_between_rounds
-    if is_analysis_due and not study.kind.runs_between_rounds:
-        return False  # an analysis comes before training, however long it takes
-    return _is_within_hours(status, study)
 
 
 def _eligible_sites(status: Status, study: StudyView) -> set[NodeName]:

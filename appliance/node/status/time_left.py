@@ -59,8 +59,6 @@ def _commit_gap_s(state: StudyState, model: GlobalModel) -> float | None:
     previous = state.lineage.get(model.version - 1)
     if previous is None:
         return None
-    if previous.round + 1 != model.round:
-        return None  # another study's round came between
     if previous.leader != model.leader:
         return None  # the times are from different clocks
     return model.committed_at - previous.committed_at

@@ -50,23 +50,22 @@ def _leader_wait(core: NodeCore, peers: PeerLiveness, down_text: str) -> WaitRea
 def _aggregator_wait(core: NodeCore, down_text: str) -> WaitReason:
     wait = aggregator_waits.wait_reason(core.aggregator)
     reason = wait.reason
-    if core.aggregator.phase in (AggregatorPhase.COLLECTING, AggregatorPhase.REPLICATING):
+    awaits_updates = core.aggregator.phase is AggregatorPhase.IDLE and bool(core.board.active)
+    if awaits_updates or core.aggregator.phase in (AggregatorPhase.COLLECTING, AggregatorPhase.REPLICATING):
         reason = _join_text(reason, down_text)
     return WaitReason(reason=reason, since=wait.since, until=wait.until, updates=wait.updates)
 
 
 def usual_waits_s(core: NodeCore) -> dict[Component, float]:
     """Return each component's usual wait on a healthy cluster: the round interval, or twice a recent round's time."""
-    interval_s = 0.0 if core.current_study is None else core.current_study.interval_s
-    recent_durations = [model.duration_s for model in core.lineage.models[-_RECENT_ROUNDS:]]
-    round_s = 2 * max(recent_durations, default=0.0)
-
-    is_resting = any(core.membership.now < round_.begins_at for round_ in core.board.active)
-    return {
-        "node": 0.0,
-        "aggregator": interval_s if is_resting else round_s,
-        "participant": interval_s if is_resting else round_s,
-    }
+    usual_s = 0.0
+    for round_ in core.board.active:
+        if core.membership.now < round_.begins_at:
+            usual_s = max(usual_s, round_.plan.study.interval_s)
+            continue
+        for model in core.studies.by_name[round_.study].lineage.models[-_RECENT_ROUNDS:]:
+            usual_s = max(usual_s, 2 * model.duration_s)
+    return {"node": 0.0, "aggregator": usual_s, "participant": usual_s}
 
 
 def non_member_text(core: NodeCore) -> str:

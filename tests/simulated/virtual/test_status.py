@@ -11,9 +11,14 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.local.cluster_checks import is_retraining
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import Privacy, TaskSettings
+from appliance.protocol.study import Study
 from appliance.sdk.views.problems import ProblemView
-from tests.simulated.virtual.cluster import BACK_TO_BACK_ROUNDS, running
+from appliance.sdk.views.studies import StudyView
+from tests.simulated.virtual.analyses import add_tables, analysis
+from tests.simulated.virtual.cluster import BACK_TO_BACK_ROUNDS, TOY, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import start, submit_request, toy_study
 
 
 @on_virtual_time
@@ -172,3 +177,93 @@ async def test_status_is_not_healthy_while_the_log_does_not_commit(tmp_path, mon
 
         await cluster.run_rounds(2)
         assert not cluster.faults()
+
+
+def _study(name: str, *sites: str, task: TaskSettings = TOY, **rounds: Any) -> Study:
+    study = toy_study(name, 1000, task=task, exchange="sum")
+    privacy = Privacy("sum", trusted_sites=True, sites=sites) if sites else study.privacy
+    return replace(study, rounds=replace(study.rounds, **rounds), privacy=privacy)
+
+
+def _view(cluster: Cluster, study: str, node: str = "node0") -> StudyView:
+    return next(view for view in cluster[node].status().studies if view.name == study)
+
+
+async def _replace_first_study(cluster: Cluster, *studies: Study) -> None:
+    await cluster.wait_for_round(0)
+    await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
+    await cluster.until(lambda: all(node._core.scheduler.training is None for node in cluster.up.values()))
+    for study in studies:
+        await start(cluster, study.privacy.sites[0] if study.privacy.sites else "node0", study)
+        await cluster.run(3)
+
+
+def _training_s(_: object, node: str) -> float:
+    return 100.0 if node == "node1" else 1.0
+
+
+@pytest.mark.release
+@on_virtual_time
+async def test_three_studies_show_their_own_states_and_raise_no_alarm(tmp_path: Path) -> None:
+    slow = _study("slow", "node0", "node1", deadline_s=300.0)
+    shared = _study("shared", "node1", "node2", deadline_s=10.0)
+    apart = _study("apart", "node2", "node3", deadline_s=10.0, interval_s=20.0)
+    async with running(tmp_path, nodes=4, training_s=_training_s) as cluster:
+        await _replace_first_study(cluster, slow, shared, apart)
+        await cluster.run(40)
+        for name, node in cluster.up.items():
+            status = node.status()
+            assert [view.state for view in status.studies] == ["training"] * 3
+            assert [site.training for site in status.nodes.values()][:2] == [None, "slow"]
+            assert _view(cluster, "slow", name).sites["node0"].state == "finished"
+
+            waiting = _view(cluster, "shared", name)
+            assert waiting.sites["node1"].busy_with == "slow"
+            assert (list(waiting.extended_wait.sites), waiting.extended_wait.command) == (["node1"], "")
+
+        for _ in range(40):
+            await cluster.run(4.7)
+            for node in cluster.up.values():
+                status = node.status()
+                assert (status.problems, status.overdue_s, is_retraining(status)) == ([], 0.0, False)
+        assert all(view.model.version for view in cluster["node0"].status().studies)
+
+
+@pytest.mark.release
+@on_virtual_time
+async def test_study_that_lacks_a_site_is_reported_while_another_trains(tmp_path: Path) -> None:
+    blocked = _study("blocked", "node2", "node3", grace_s=1.0)
+    async with running(tmp_path, nodes=4, training_s=lambda *_: 2.0) as cluster:
+        await _replace_first_study(cluster, _study("apart", "node0", "node1"), blocked)
+        cluster.kill("node3")
+        await cluster.run(20)
+
+        problems = [problem for problem in cluster["node0"].status().problems if problem.study]
+        assert [(each.study, each.waits_for, each.stops) for each in problems] == [("blocked", ["node3"], False)]
+        assert all(site.state != "missing" for site in _view(cluster, "apart").sites.values())
+
+
+@on_virtual_time
+async def test_site_shows_an_analysis_beside_its_training(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, training_s=_training_s, start=False) as cluster:
+        add_tables(cluster)
+        cluster.start()
+        await _replace_first_study(cluster, _study("slow", deadline_s=300.0))
+        await start(cluster, "node0", analysis())
+        await cluster.until(lambda: cluster["node0"].status().nodes["node1"].analysis == "stats")
+
+        status = cluster["node0"].status()
+        assert status.nodes["node1"].training == "slow"
+        assert ([view.state for view in status.studies], status.problems) == (["training"] * 2, [])
+
+
+@on_virtual_time
+async def test_study_with_state_in_memory_holds_its_sites_and_warns_of_a_pause(tmp_path: Path) -> None:
+    loop = _study("loop", task=TaskSettings(name="toy:make_momentum", code=TOY.code))
+    async with running(tmp_path, nodes=3, training_s=lambda *_: 1.0) as cluster:
+        await _replace_first_study(cluster, loop, _study("later"))
+
+        later = _view(cluster, "later")
+        assert (later.state, later.behind, later.pause_warning) == ("waiting", ["loop"], "")
+        assert _view(cluster, "loop").pause_warning
+        assert cluster["node0"].status().problems == []

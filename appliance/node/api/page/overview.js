@@ -11,6 +11,7 @@ import { curvesOf, detailsOf, store } from "./store.js";
 import { curveScope, resultFigures } from "./study.js";
 import { comparedResult } from "./summary.js";
 import {
+  areSeveralRunning,
   card,
   linkTo,
   nextStep,
@@ -98,7 +99,7 @@ function stateColumn(study) {
     "div",
     {},
     h("p", {}, rounds),
-    study.state !== "training" && note(stateSentence(study)),
+    (study.state !== "training" || areSeveralRunning()) && note(stateSentence(study)),
     study.approvals && note(`${capitalize(study.approvals)}.`),
     study.command && note(nextStep(study)),
   );

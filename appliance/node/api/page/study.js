@@ -36,6 +36,7 @@ import {
 import { table } from "./tables.js";
 import { timingCard } from "./timing.js";
 import {
+  areSeveralRunning,
   card,
   figure,
   figures,
@@ -322,6 +323,7 @@ function concernsStudy(problem, study) {
   }
   if (study.state !== "training") return false;
   if (!problem.kind.startsWith("site-")) return false;
+  if (areSeveralRunning()) return study.sites[problem.node]?.state === "missing";
   if (study.is_analysis) return Object.hasOwn(study.sites, problem.node);
   return true;
 }

@@ -139,16 +139,10 @@ function isBlocked(study) {
   return problems.some((problem) => problem.stops && concernsStudy(problem));
 }
 
-/** Return whether a study has enough approvals, and other studies ahead of it. */
-function isQueued(study) {
-  return !study.lacks && study.behind.length > 0;
-}
-
 function stateLabel(study) {
   if (study.proposal) return "proposed";
   if (study.state === "training" && study.is_analysis) return "running";
   if (study.state === "training" && study.only_judges) return "evaluating";
-  if (study.state === "waiting" && isQueued(study)) return "queued";
   return study.state;
 }
 
@@ -188,13 +182,13 @@ export function timeLeft(study) {
   return null;
 }
 
-/** Return the node's description of a study's state, as a sentence with links to the studies ahead in the queue. */
+/** Return the node's description of a study's state, as a sentence with a link to any study that it waits for. */
 export function stateSentence(study) {
   let text = study.phrase;
   if (study.privacy) text += `; privacy: ${study.privacy}`;
   if (!FINAL_PUNCTUATION.test(text)) text += ".";
   const sentence = capitalize(text);
-  if (!isQueued(study)) return sentence;
+  if (!study.has_conflict) return sentence;
 
   const parts = sentence.split(WORD);
   return parts.map((part) => (study.behind.includes(part) ? linkTo(part) : part));
@@ -211,24 +205,21 @@ export function nextStep(study) {
   return ["To train it now: ", command(study.command)];
 }
 
+/** Return whether several studies are running, so that the cluster's activity is not that of one study. */
+export function areSeveralRunning() {
+  return store.status.studies.filter(({ state }) => state === "training").length > 1;
+}
+
 function activityNote(study) {
   const isInRound = study.state === "training" && !study.stall && !study.is_analysis;
   if (!isInRound) return note(stateSentence(study));
 
+  if (areSeveralRunning()) {
+    const wait = study.extended_wait;
+    return [note(stateSentence(study)), wait && note(withCommands(`${wait.text} ${wait.advice}`))];
+  }
   const activity = store.status.round_progress || store.status.underway;
   return note(capitalize(activity));
-}
-
-function queueNote(study) {
-  const willBeQueued = study.behind.length > 0 && study.lacks > 0;
-  if (!willBeQueued) return null;
-
-  const links = [];
-  for (const name of study.behind) {
-    if (links.length > 0) links.push(", ");
-    links.push(linkTo(name));
-  }
-  return note("Once approved, it is queued behind ", links, ".");
 }
 
 /** Show a study's rounds, its time left, and what it waits for. */
@@ -241,7 +232,6 @@ export function progress(study) {
     h("p", { class: "rounds" }, rounds, remaining && h("span", {}, remaining)),
     study.max_rounds > 0 && bar(study.trained_rounds / study.max_rounds),
     activityNote(study),
-    queueNote(study),
     study.command && note(nextStep(study)),
   );
 }

@@ -341,6 +341,26 @@ async def test_approval_is_not_sent_if_it_cannot_be_stored(folder: Path, fake: F
     assert fake.requests == []
 
 
+@pytest.mark.parametrize("command", ["pause", "resume", "stop", "end-wait"])
+async def test_command_without_a_name_lists_the_studies(folder: Path, fake: FakeNode, command: str) -> None:
+    first = fake.details[0]
+    fake.details = [
+        msgspec.structs.replace(first, view=msgspec.structs.replace(first.view, name=name)) for name in "ab"
+    ]
+    result = await _invoke(folder, fake, "study", command)
+    assert (result.exit_code, fake.requests) == (2, [])
+    assert "a or b" in result.stderr
+
+
+async def test_pause_warns_of_a_loss_and_needs_no_terminal(folder: Path, fake: FakeNode) -> None:
+    first = fake.details[0]
+    view = msgspec.structs.replace(first.view, name="loans", pause_warning="its state is lost")
+    fake.details = [msgspec.structs.replace(first, view=view)]
+    result = await _invoke(folder, fake, "study", "pause", "loans")
+    assert "its state is lost" in result.stderr
+    assert fake.requests == [SetStudyState("loans", "pause")]
+
+
 @pytest.mark.parametrize(
     ("command", "expected"),
     [

@@ -47,7 +47,7 @@ TRAINING = with_state(details().view, text="is training: round 7 of 30", trained
 BEST = EvaluationView(9, Metrics(0.9, 0.3, 800, auroc=0.96))
 FINISHED = with_state(TRAINING, state="finished", text="finished: it has trained 30 rounds", best=BEST, left_s=None)
 QUEUED = with_state(
-    TRAINING, state="waiting", text="is queued behind a", behind=["a"], command="p2pfl-node study pause a"
+    TRAINING, state="waiting", text="is waiting for a", behind=["a"], command="p2pfl-node study pause a"
 )
 PAUSED = with_state(TRAINING, state="paused", text="paused: by node1", command="p2pfl-node study resume loans")
 SELF_PAUSED = replace(PAUSED, problems=[ProblemView("study-paused", "It failed.", "Fix it.", PAUSED.command)])

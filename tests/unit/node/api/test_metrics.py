@@ -133,6 +133,14 @@ def test_spare_members_counts_voters_that_can_still_fail(
     assert scrape(node, tmp_path)["p2pfl_spare_members",] == spare
 
 
+def test_metrics_show_each_sites_work(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    status = node.status()
+    nodes = {**status.nodes, "node1": NodeView(training="loans", analysis="count")}
+    monkeypatch.setattr(node, "status", lambda: msgspec.structs.replace(status, nodes=nodes))
+    working = [set(key[1:]) for key in scrape(node, tmp_path) if key[0] == "p2pfl_site_working"]
+    assert working == [{"node1", "loans"}, {"node1", "count"}]
+
+
 def test_metrics_show_each_sites_transfer(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     status = node.status()
     nodes = {

@@ -31,6 +31,8 @@ def _cluster(approvers=SITES, *, is_latest=False):
         state.lineage.apply(replace(model(0), study="a", absent={"node0": "approval"}))
         state.update_analysis(sites=SITES, sums=3)
         core.studies.latest = "a"
+    core.on_live_peers_changed(frozenset(SITES), START)
+    core.board.follow(core.studies, START)
     return core, state
 
 
@@ -41,23 +43,25 @@ def test_only_the_sites_of_an_analysis_are_asked_to_approve():
     assert tuple(status.studies[1].sites) == SITES
 
 
-def test_analysis_that_waits_for_a_round_of_an_endless_study_is_no_problem():
+def test_analysis_does_not_wait_for_an_endless_study():
     status = _status(_cluster()[0], _liveness(*SITES))
-    assert status.studies[1].command == "p2pfl-node study pause digits"
+    assert (status.studies[1].behind, status.studies[1].command) == ([], "")
     assert not [each for each in status.problems if each.study]
 
 
 def test_running_analysis_counts_sums_and_misses_no_other_member():
     status = _status(_cluster(is_latest=True)[0], _liveness(*SITES))
     training, analysis = status.studies
-    assert (training.state, training.command, analysis.state) == ("waiting", "", "training")
-    assert all("sum 4" in text for text in (analysis.text, status.underway, status.summary))
-    assert status.nodes["node0"].state == "waiting"
+    assert (training.state, training.command, analysis.state) == ("training", "", "training")
+    assert all("sum 4" in text.lower() for text in (analysis.text, status.underway))
+    assert "node0" not in analysis.sites
     assert not [each for each in status.problems if each.study or each.kind.startswith("site-")]
 
 
 def test_analysis_names_the_site_that_is_down_while_the_training_continues():
-    status = _status(_cluster(is_latest=True)[0], _liveness("node1", "node2"))
+    core, _ = _cluster(is_latest=True)
+    core.studies.by_name["digits"].approvals.update(dict.fromkeys(SITES, True))
+    status = _status(core, _liveness("node1", "node2"))
     [problem] = [each for each in status.problems if each.study]
     assert (problem.kind, problem.waits_for, problem.stops) == ("analysis-waiting", ["node3"], False)
     assert status.studies[0].state == "training"
@@ -69,11 +73,3 @@ def test_finished_analysis_leaves_the_model_and_the_state_of_the_training():
     status = _status(core, _liveness(*SITES))
     assert (status.study, status.model.digest, status.studies[0].state) == ("digits", model(1).digest, "training")
     assert status.studies[1].has_failed
-
-
-def test_analysis_that_has_lost_its_turn_is_a_problem_although_all_sites_train():
-    core, state = _cluster(is_latest=True)
-    core.on_entries_committed([commit(model(2, members=3))], START)
-    core.analysis_absences[state.digest] = {"node2": "task"}
-    status = _status(core, _liveness(*SITES))
-    assert [(each.waits_for, each.stops) for each in status.problems if each.study] == [(["node2"], False)]

@@ -52,7 +52,7 @@ FINISHED = study("digits", "finished")
             "Cluster is healthy.",
             "The initial model of loans is being prepared.",
         ),
-        ([FINISHED, study("loans", "waiting")], "Cluster is healthy.", "loans is next."),
+        ([FINISHED, study("loans", "waiting", "is starting")], "Cluster is healthy.", "The study loans is starting."),
         ([study()], "Cluster is healthy.", "Round 64 is next."),
     ],
 )

@@ -209,7 +209,7 @@ def stalls(status: Status) -> dict[str, StallView]:
 
 def test_study_without_model_stalls_with_unknown_cause() -> None:
     first = study(state="waiting", version=None)
-    stall = stalls(healthy(studies=[first, study("next", "waiting", version=None)]))
+    stall = stalls(healthy(studies=[first, study("next", "waiting", version=None, behind=["digits"])]))
     assert stall == {"digits": StallView(stall_limit_s(ROUNDS) + 1)}
     status = healthy(studies=[replace(first, stall=stall["digits"])])
     assert [(each.kind, each.waits_for, each.stops) for each in status.problems] == [("study-stalled", [], True)]
@@ -218,13 +218,13 @@ def test_study_without_model_stalls_with_unknown_cause() -> None:
 def test_cohort_member_outside_training_hours_is_no_problem() -> None:
     sites = {**healthy().sites, "node1": SiteView.missing("hours")}
     status = healthy(sites=sites, studies=[study(needs=3, cohort=list(NODES))])
-    assert (stalls(status), status.problems, spare_sites(status)) == ({}, [], -1)
+    assert (stalls(status), status.problems, spare_sites(status, status.studies[0])) == ({}, [], -1)
 
 
 def test_only_cohort_members_block_training() -> None:
     peers = {**healthy().peers, "node4": "down"}
     status = healthy(peers=peers, studies=[study(needs=3, cohort=list(NODES[:4]))])
-    assert (spare_sites(status), [each.stops for each in status.problems]) == (0, [False])
+    assert (spare_sites(status, status.studies[0]), [each.stops for each in status.problems]) == (0, [False])
 
 
 def test_stalled_training_is_not_said_to_tolerate_failures() -> None:

@@ -1,4 +1,4 @@
-"""The estimate of a study's remaining time, and what a queued study waits behind."""
+"""The estimate of a study's remaining time, and the study that another waits for."""
 
 import pytest
 from msgspec.structs import replace
@@ -49,8 +49,8 @@ def test_time_left_is_an_upper_bound_with_early_stopping():
 
 
 @pytest.mark.parametrize(("rounds", "is_blocked"), [(Rounds(last=5), False), (Rounds(), True)])
-def test_queued_study_names_the_study_ahead_and_is_a_problem_only_if_that_is_endless(rounds, is_blocked):
-    own_loop = TaskSettings("ours:create", code=STUDY.digest)  # it can't take turns
+def test_study_with_a_conflict_names_the_other_study_and_is_a_problem_only_if_that_is_endless(rounds, is_blocked):
+    own_loop = TaskSettings("ours:create", code=STUDY.digest)  # it can't share a site
     core = new_core(study=replace(STUDY, task=own_loop, rounds=rounds))
     follow(core)
     core.on_entries_committed([commit(model(0)), commit(model(1))], START)
