@@ -313,7 +313,11 @@ class SiteScheduler:
             return other
         if own is not None:
             return own
-        return None if self._may_continue(stay, until=stay.idle_since + load_s, now=now) else other
+
+        # The site that has started the study is idle while the others still load it.
+        head_start_s = load_s - stay.load_s
+        until = stay.idle_since + head_start_s + load_s
+        return None if self._may_continue(stay, until=until, now=now) else other
 
     def _longest_load_s(self, stay: Stay, other: RoundParticipation) -> float:
         """Return how long the sites of both studies need to load. They agree on it, so they change studies together."""
