@@ -193,13 +193,14 @@ def test_two_scripts_that_alternate_give_their_own_models_despite_kills(cluster)
 
     first, second = [start_script(cluster, name, KEEPING_SCRIPT, seeds[name], epoch_s, rounds=rounds) for name in seeds]
     epochs = until(lambda: read_epochs(second / "epochs-node1"), "the first switch", within_s=300)
-    assert cluster.view("a").state == "open"
+    assert cluster.view("a").state != "finished"
+    done = len(read_epochs(first / "epochs-node0"))
     with contextlib.suppress(ProcessLookupError):
         os.kill(epochs[-1][1], signal.SIGKILL)
     cluster["node1"].kill()
     cluster.start("node1")
 
-    until(lambda: count_starts(first, "node0") > 1, "the second switch", within_s=300)
+    until(lambda: len(read_epochs(first / "epochs-node0")) > done, "the second switch", within_s=300)
     leader = cluster.wait_leader()
     leader.kill()
     cluster.start(leader.name)
@@ -208,6 +209,7 @@ def test_two_scripts_that_alternate_give_their_own_models_despite_kills(cluster)
         digests, tensors = await_results(cluster, name)
         assert digests == alone[name][0]
         torch.testing.assert_close(tensors, alone[name][1], rtol=0, atol=0)
+    assert "has yielded" in cluster.trainer_log.read_text()
 
 
 @pytest.mark.release
