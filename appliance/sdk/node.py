@@ -454,11 +454,11 @@ class Node:
             warnings.warn(refusal.warning, stacklevel=2)
 
     def pause(self, study: str) -> None:
-        """Pause a study. The next study in the queue trains meanwhile."""
+        """Pause a study. The sites keep their work, except for what the view's ``pause_warning`` names."""
         self._api.submit_request(SetStudyState(study=study, to="pause"))
 
     def resume(self, study: str) -> None:
-        """Return a paused study to the queue."""
+        """Resume a paused study."""
         self._api.submit_request(SetStudyState(study=study, to="resume"))
 
     def stop(self, study: str) -> None:

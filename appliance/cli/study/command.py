@@ -296,7 +296,7 @@ def _require_name(api: NodeApi, name: str | None) -> str:
 
 
 @study.command(
-    short_help="Pause a study. The sites keep their work.",
+    short_help="Pause a study.",
     examples={"Pause the study named risk": "p2pfl-node study pause risk"},
 )
 @config_option
@@ -305,8 +305,8 @@ def _require_name(api: NodeApi, name: str | None) -> str:
 def pause(file: Path, name: str | None, *, yes: bool) -> None:
     """Pause a study. A site saves a checkpoint if the study's code can resume, and otherwise finishes its work.
 
-    Code that keeps its state only in memory loses that state if another study trains at its site meanwhile. The command
-    warns of this first, and on a terminal it asks for confirmation.
+    Code that keeps its state only in memory, such as an optimizer's, can lose that state. The command warns of this
+    first, and on a terminal it asks for confirmation.
     """
     api = NodeApi(load(file).state)
     name = _require_name(api, name)

@@ -225,6 +225,14 @@ def _idle(*studies: StudyView) -> Status:
     return healthy(studies=list(studies), sites=dict.fromkeys(NODES, SiteView("waiting")))
 
 
+def _side_by_side() -> Status:
+    loans = study("loans", text="is training: round 64; node1 is busy with digits")
+    loans = msgspec.structs.replace(loans, sites={**loans.sites, "node1": SiteView("waiting", busy_with="digits")})
+    nodes = {name: msgspec.structs.replace(node, training="loans") for name, node in healthy().nodes.items()}
+    nodes["node1"] = msgspec.structs.replace(nodes["node1"], training="digits")
+    return healthy(studies=[study(text="is training: round 64"), loans], nodes=nodes)
+
+
 def _queue() -> Status:
     """One study of each kind, in the order in which they were started."""
     finished = [
@@ -330,6 +338,7 @@ SCENES: dict[str, Callable[[], Status]] = {
     "no-study": lambda: _without_a_model(studies=[]),
     "first-approvals": _first_approvals,
     "queue": _queue,
+    "side-by-side": _side_by_side,
     "regression": _regression,
     "paused": lambda: _idle(study(state="paused", text="paused: an operator at node1 paused it")),
     "all-finished": lambda: _idle(study(state="finished", text="finished: it has trained 63 rounds")),

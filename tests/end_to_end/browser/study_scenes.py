@@ -150,7 +150,7 @@ def typical() -> StudiesNode:
         site_results=site_results(scenes.NODES[:3]),
         site_results_version=21,
     )
-    queue = {"state": "waiting", "text": "is queued behind loans", "behind": ["loans"]}
+    queue = {"state": "waiting", "text": "is waiting for loans", "behind": ["loans"]}
     node.put(replace(loans, name="queued"), [], **queue, command="p2pfl-node study pause loans")
     node.put(replace(loans, name="silent"), history(5, lambda _: None))
     evaluation = replace(loans, name="audit", rounds=Rounds(last=0, watch="auroc"))

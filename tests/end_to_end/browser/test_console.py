@@ -116,6 +116,7 @@ EXPECTED_TEXTS = {
         "mortgages waiting 0 rounds Waiting for approvals: it has 1 of 3.",
         "Not approved by node0, node1, node3 and node4",
     ],
+    "side-by-side": ["node1 is busy with digits", "is training digits", "is training loans"],
     "queue": [
         "1 problem needs attention. node2 is the leader. For 3 h 3 min",
         "The study readmission-within-30-days is waiting for approvals: it has 1 of 3.",

@@ -185,7 +185,7 @@ async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause
     [
         ("costs", ["RMSE lower is better", "this site's 640 validation rows", "Predicted cost"], "#roc, #by-class"),
         ("loans-slow", ["30 of 30 rounds", 'site_metrics = "shared" under'], "#by-site table"),
-        ("queued", ["Queued behind loans", "p2pfl-node study pause loans", "No model has been"], ".chart"),
+        ("queued", ["Waiting for loans", "p2pfl-node study pause loans", "No model has been"], ".chart"),
         ("silent", ["reported no metrics", "Time per round"], "#curve, #result"),
         ("audit", ["Evaluation only", "Evaluated model", "Calibration error", "ROC curve"], "#curve, #timing"),
         ("private", ["with DP noise", "Epsilon spent 1.24 of 3", "as reported by", "no histograms"], "#roc"),

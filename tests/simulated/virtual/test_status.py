@@ -267,3 +267,19 @@ async def test_study_with_state_in_memory_holds_its_sites_and_warns_of_a_pause(t
         assert (later.state, later.behind, later.pause_warning) == ("waiting", ["loop"], "")
         assert _view(cluster, "loop").pause_warning
         assert cluster["node0"].status().problems == []
+
+
+@on_virtual_time
+async def test_pause_keeps_the_work_of_a_site_that_has_no_checkpoints(tmp_path: Path) -> None:
+    loop = _study("loop", task=TaskSettings(name="toy:make_momentum", code=TOY.code), deadline_s=300.0)
+    async with running(tmp_path, nodes=1, training_s=lambda *_: 30.0) as cluster:
+        await _replace_first_study(cluster, replace(loop, privacy=Privacy("sealed", trusted_sites=True)))
+        await cluster.until(lambda: _view(cluster, "loop").trained_rounds == 1)
+        await cluster.run(5)
+        await submit_request(cluster, "node0", SetStudyState("loop", "pause"))
+        assert cluster["node0"].status().nodes["node0"].training == "loop"
+        await cluster.until(lambda: cluster["node0"].status().nodes["node0"].training is None)
+
+        await submit_request(cluster, "node0", SetStudyState("loop", "resume"))
+        await cluster.run(5)
+        assert _view(cluster, "loop").trained_rounds == 2

@@ -188,7 +188,7 @@ export function stateSentence(study) {
   if (study.privacy) text += `; privacy: ${study.privacy}`;
   if (!FINAL_PUNCTUATION.test(text)) text += ".";
   const sentence = capitalize(text);
-  if (!study.has_conflict) return sentence;
+  if (study.behind.length === 0) return sentence;
 
   const parts = sentence.split(WORD);
   return parts.map((part) => (study.behind.includes(part) ? linkTo(part) : part));
