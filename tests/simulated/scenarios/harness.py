@@ -1,69 +1,80 @@
-"""The scenario harness: the nodes of one cluster, each with an aggregator core and a participant core.
+"""The scenario harness: the nodes of one cluster, each with its own ``NodeCore``.
 
 Scripts use symbolic names: ``m4`` is the model of round 4 (``m4b`` a different one), ``u1`` an update, and ``k1`` a
-leader's key. The study is called ``digits`` until a leader switches to another one. No messages pass between the
-nodes: a node receives only what the script delivers to it.
+leader's key. The study is called ``digits``, and all members have approved it. No messages pass between the nodes: a
+node receives only what the script delivers to it. The exception is the leader's report that a follower's log is
+current, which arrives after each command and each second.
 """
 
 import hashlib
+import itertools
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import get_args
 
 import msgspec
 
+from appliance.cluster.raft.messages import Entry
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, compute_digest, short_digest
-from appliance.common.timing import TransferActivity
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds import actions as do
 from appliance.federation.rounds import aggregator_waits
-from appliance.federation.rounds.aggregator import Aggregator
-from appliance.federation.rounds.aggregator_state import AggregatorPhase, RollbackTarget
+from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
-from appliance.federation.rounds.participant import Participant
 from appliance.federation.sealed import actions as sealed
-from appliance.federation.studies.best_model import EvaluatedModel
-from appliance.federation.studies.round_plan import RoundPlan
-from appliance.protocol.messages import ModelStoredAck
-from appliance.protocol.model_metadata import Encoding, GlobalModel, RoundKind, RoundTimes
-from appliance.protocol.settings import Delivery, Privacy, Rounds
+from appliance.federation.studies.state_machine import Studies
+from appliance.node.status.participant_waits import participant_wait
+from appliance.protocol.model_metadata import Encoding, GlobalModel, Metrics, RoundTimes
+from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, StartStudy
+from appliance.protocol.settings import Aggregation, Consensus, Delivery, Privacy, Rounds
+from appliance.protocol.site_work import LeaderState, SiteWork
 from appliance.protocol.study import InitialModel, Study
-from tests.simulated.scenarios.output import format_action, format_wait
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.task_types.registry import task_type
+from tests.simulated.scenarios.output import WORKING, format_action, format_wait, format_work
 
 MAX_LISTED_TIMES = 8
+ENDLESS_PERIOD_S = 1e9
+NO_WINDOW = Delivery(window_s=0.0)
 
 Lines = Sequence[str]
 
 
 @dataclass
 class Node:
-    """One node's two cores, and the leader, term and key that the script gave it last."""
+    """One node's core, the key that the script gave it last, and the report that the output has shown last."""
 
-    name: NodeName
-    aggregator: Aggregator
-    participant: Participant
-    stored: set[Digest]
-    leader: NodeName = "node0"
-    term: int = 0
+    core: NodeCore
     key: str = "k1"
+    shown_work: tuple[str, list[int]] = field(default_factory=lambda: (WORKING, []))
+
+    @property
+    def name(self) -> NodeName:
+        return self.core.node
 
 
 @dataclass
 class Harness:
-    """All nodes of a script, their shared clock, and the symbolic names."""
+    """All nodes of a script, their shared clock, and the symbolic names.
+
+    Attributes:
+        study: the settings with which each node's first study starts.
+        subject: the study to which the commands refer.
+    """
 
     now: Monotonic = field(default_factory=lambda: Monotonic(1000.0))
     names: dict[object, str] = field(default_factory=dict)
     nodes: dict[NodeName, Node] = field(default_factory=dict)
     size: int = 5
     study: Study = field(default_factory=lambda: make_study(Rounds(deadline_s=60.0, interval_s=10.0, grace_s=0.0)))
-    transfer: TransferActivity = field(default_factory=TransferActivity)
+    subject: StudyName = "digits"
+    columns: int = 0
+    transfer_s: float = 0.0
     key_rounds: int = 100
-    max_drop: float = 1.0
     best: tuple[str, float] | None = None
-    next_study: StudyName | None = None
     async_tokens: bool = False
+    _request_ids: Iterator[int] = field(default_factory=itertools.count)
 
     # --- time and state ----------------------------------------------------------------------------------------------
 
@@ -73,44 +84,49 @@ class Harness:
         while self.now < begin + seconds:
             self.now = Monotonic(min(self.now + 1.0, begin + seconds))
             for node in self.nodes.values():
-                actions = [*self._peer_responses(node.aggregator), *self._switch_if_blocked(node.aggregator)]
-                actions += [*node.aggregator.tick(self.now), *node.participant.tick(self.now)]
+                actions = [*self.hear_from_leader(node), *node.core.tick(self.now)]
                 for line in self.render_actions(node, actions):
                     times.setdefault(line, []).append(self.now - begin)
         return [f"{_format_times(at)} {line}" for line, at in times.items()]
 
-    def _peer_responses(self, aggregator: Aggregator) -> Iterable[do.Action]:
-        """Send an irrelevant message from each live peer, which only shows the aggregator that the peer responds."""
-        live, current = aggregator.membership.live_peers, aggregator.current_round
-        if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
-            for peer in sorted(live):
-                yield from aggregator.on_member_message(
-                    peer, ModelStoredAck(aggregator._term, current.round, "another"), self.now
-                )
-
-    def _switch_if_blocked(self, aggregator: Aggregator) -> Iterable[do.Action]:
-        """Switch to the queued study if the current one is blocked, and enough sites are up for another."""
-        membership = aggregator.membership
-        is_possible = self.next_study and aggregator.plan and len(membership.live_members) >= membership.quorum
-        if is_possible and aggregator_waits.stall_reason(aggregator, self.now):
-            name, self.next_study = self.next_study, None
-            yield from self.switch_study(aggregator, name, None, f"m{aggregator.plan.round}{name}")
+    def hear_from_leader(self, node: Node) -> list[do.Action]:
+        """Tell a follower that it has applied all that its leader has."""
+        core = node.core
+        if core.leader is None or core.leader == node.name:
+            return []
+        state = LeaderState(term=core.term, applied_index=0, begins_in_s={})
+        return core.on_site_work(core.leader, SiteWork(next_round=core.studies.next_round, leader=state), self.now)
 
     def status(self, node: Node) -> Lines:
         both = (
-            ("aggregator", aggregator_waits.wait_reason(node.aggregator)),
-            ("participant", node.participant.wait_reason),
+            ("aggregator", aggregator_waits.wait_reason(node.core.aggregator)),
+            ("participant", participant_wait(node.core, self.now)),
         )
         return [f"{node.name} {role}: {self._substitute_names(format_wait(wait, self.now))}" for role, wait in both]
 
     def render_actions(self, node: Node, actions: Iterable[do.Action]) -> Lines:
         lines: list[str] = []
         for action in actions:
+            if isinstance(action, do.RemoveModels):
+                continue
+            if isinstance(action, do.SendWork):
+                lines += self._render_work(node, action.report)
+                continue
+
             follow_up = self._complete_token_action(node, action)
             if not isinstance(action, sealed.RequestToken) or follow_up is None:
                 lines.append(f"{node.name}: {self._substitute_names(format_action(action, self._name))}")
             lines += self.render_actions(node, follow_up or [])
         return lines
+
+    def _render_work(self, node: Node, report: SiteWork) -> Lines:
+        """Show a site's report only if the state of its work, or its round, has changed."""
+        work = format_work(report)
+        rounds = [each.after for each in report.studies.values()]
+        if (work, rounds) == node.shown_work:
+            return []
+        node.shown_work = work, rounds
+        return [f"{node.name}: reports that it {work}"]
 
     def _complete_token_action(self, node: Node, action: do.Action) -> Iterable[do.Action] | None:
         """Complete token operations immediately, unless the script has made them asynchronous."""
@@ -118,11 +134,11 @@ class Harness:
             return None
         if isinstance(action, sealed.StartCollecting):
             round_ = action.plan.round
-            return node.aggregator.on_collector_event(
+            return node.core.aggregator.on_collector_event(
                 sealed.TokenKeyCreated(self.token_key(f"t{round_}")), self.now, for_round=(action.term, round_)
             )
         if isinstance(action, sealed.RequestToken):
-            return node.participant.on_submitter_event(sealed.TokenReceived(action.token_key), self.now)
+            return node.core.participant.on_submitter_event(sealed.TokenReceived(action.token_key), self.now)
         return None
 
     def _substitute_names(self, text: str) -> str:
@@ -132,62 +148,84 @@ class Harness:
                 text = text.replace(short_digest(digest), name)
         return text
 
-    # --- names -------------------------------------------------------------------------------------------------------
+    # --- nodes and their logs ----------------------------------------------------------------------------------------
 
     def node(self, name: NodeName) -> Node:
         if name not in self.nodes:
-            members = frozenset(f"node{number}" for number in range(self.size))
-            stored: set[Digest] = set()
-            aggregator = Aggregator(
-                name,
-                "scenario",
-                members,
-                stored,
-                transfer=self.transfer,
-                key_rounds=self.key_rounds,
-                rollback_for_metrics=self._rollback_target,
-                collector_factory=create_collector,
-            )
-            self.nodes[name] = Node(name, aggregator, self.participant(None, stored), stored)
+            self.nodes[name] = Node(self.start_core(name))
         return self.nodes[name]
 
-    def participant(self, pending: FinishedUpdate | None, stored: set[Digest]) -> Participant:
-        """Return a participant that starts from the given persistent state."""
-        participant = Participant(
-            [pending] if pending else [],
-            stored,
-            self.now,
-            transfer=self.transfer,
-            submitters=create_submitters(self.transfer),
+    def start_core(self, name: NodeName, pending: Iterable[FinishedUpdate] = ()) -> NodeCore:
+        """Return a core that has no model, and whose log has only the approved study."""
+        core = NodeCore(
+            node=name,
+            cluster="scenario",
+            members=frozenset(f"node{number}" for number in range(self.size)),
+            consensus=Consensus(engine="raftos", period_s=ENDLESS_PERIOD_S),
+            key_rounds=self.key_rounds,
+            term=0,
+            pending_updates=pending,
+            stored=frozenset(),
+            now=self.now,
+            create_collector=create_collector,
+            create_submitters=create_submitters,
+            task_traits=task_type,
         )
-        participant.set_study(self.study)
-        return participant
+        core.studies.protocol = PROTOCOL_VERSION
+        core.transfer.last_message_duration_s = self.transfer_s
+        self.start_study(core, self.study, "m0")
+        return core
 
-    def plan(self, head: GlobalModel | None, kind: RoundKind = "train") -> RoundPlan:
-        """Return the plan for the round after ``head``."""
-        round_ = 0 if head is None else head.round + 1
-        return RoundPlan(self.study, InitialModel(self.digest("m0")), head, round_, kind)
+    def start_study(self, core: NodeCore, study: Study, initial: str) -> list[do.Action]:
+        """Commit a study and the approvals of all members. The actions omit the messages that log this."""
+        entries = [self.change_entry(StartStudy(study, InitialModel(self.digest(initial), columns=self.columns)))]
+        approval = SetApproval(study.name, study.digest, approves=True)
+        entries += [self.change_entry(approval, by=member) for member in sorted(core.membership.members)]
+        actions = core.on_entries_committed(entries, self.now)
+        return [action for action in actions if not isinstance(action, do.LogMessage)]
 
-    def switch_study(
-        self, aggregator: Aggregator, study: StudyName, head: str | None, first: str
-    ) -> Iterable[do.Action]:
-        """Switch the aggregator to another study; the next round is that of the model ``first``."""
-        self.study = msgspec.structs.replace(self.study, name=study)
-        newest = None if head is None else self.model(head)
-        plan = RoundPlan(self.study, InitialModel(self.digest(first)), newest, parse_round(first))
-        return aggregator.switch_study(plan, self.now)
+    def change_entry(self, change: Change, by: NodeName = "node0") -> Entry:
+        request_id = next(self._request_ids).to_bytes(16)
+        return Entry(1, 1, "data", msgspec.msgpack.encode(CommittedChange(request_id, by, 0.0, change)))
 
-    def _rollback_target(self, head: EvaluatedModel) -> RollbackTarget | None:
-        if self.best is None or self.best[1] - head.metrics.accuracy <= self.max_drop:
-            return None
-        return RollbackTarget(self.model(self.best[0]), "it was better")
+    def next_model(self, studies: Studies, name: str, term: int) -> GlobalModel:
+        """Return the entry that makes a model the head of its study in the next round."""
+        plan = studies.build_plan(studies.by_name[self.subject])
+        head = plan.head
+        judged = None
+        if head is not None and self.best is not None and head.digest == self.digest(self.best[0]):
+            judged = make_metrics(self.best[1])
+        return GlobalModel(
+            study=self.subject,
+            version=0 if head is None else head.version + 1,
+            round=plan.round,
+            term=term,
+            leader="node0",
+            digest=self.digest(name),
+            base=None if head is None else head.digest,
+            members=self.size,
+            updates=3,
+            samples=300,
+            committed_at=0.0,
+            judged=judged,
+            times=RoundTimes(0.0, self.transfer_s),
+        )
 
-    def committed(self, node: Node, model: GlobalModel, plan: RoundPlan | None) -> Iterable[do.Action]:
-        """Notify both of a node's cores of a committed model, and its aggregator of the next plan."""
-        return [
-            *node.aggregator.on_model_committed(model, plan, self.now),
-            *node.participant.on_model_committed(model, self.now),
-        ]
+    def commit(self, core: NodeCore, *models: GlobalModel) -> list[do.Action]:
+        entries = [Entry(1, core.term, "data", msgspec.msgpack.encode(model)) for model in models]
+        return core.on_entries_committed(entries, self.now)
+
+    def catch_up(self, core: NodeCore, head: str) -> list[do.Action]:
+        """Commit the models that a node's log lacks, up to ``head``, in one batch."""
+        studies = Studies.decode(core.snapshot())
+        models = []
+        while studies.next_round <= parse_round(head):
+            model = self.next_model(studies, f"m{studies.next_round}", core.term)
+            assert studies.apply_model(model)
+            models.append(model)
+        return self.commit(core, *models)
+
+    # --- names -------------------------------------------------------------------------------------------------------
 
     def _name(self, value: object) -> str:
         return self.names[value]
@@ -208,6 +246,11 @@ class Harness:
         self.names[key] = name
         return key
 
+    def announced_token_key(self, node: Node, round_: str) -> bytes:
+        """Return the key that signs a round's tokens under the leader's key that a node has received last."""
+        suffix = "" if node.key == "k1" else node.key
+        return self.token_key(f"t{round_}{suffix}")
+
     def token(self, name: str) -> bytes:
         """Return the id of a named token; ``nothing`` means no token."""
         return b"" if name == "nothing" else self._identifier(name, 32)
@@ -218,14 +261,7 @@ class Harness:
         return identifier
 
     def pending_update(self, name: str, round_: str, base: str) -> FinishedUpdate:
-        return FinishedUpdate(self.update_id(name), self.study.name, int(round_), self.digest(base))
-
-    def model(self, name: str, term: int = 1) -> GlobalModel:
-        """Return the lineage entry for a model name: ``m4`` belongs to round 4, and is based on ``m3``."""
-        round_ = parse_round(name)
-        base = self.digest(f"m{round_ - 1}") if round_ else None
-        model = GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
-        return msgspec.structs.replace(model, times=RoundTimes(0.0, self.transfer.last_message_duration_s))
+        return FinishedUpdate(self.update_id(name), self.subject, int(round_), self.digest(base))
 
     def handle(self, update: str) -> int:
         """Return a new handle for a decrypted update."""
@@ -234,8 +270,16 @@ class Harness:
         return handle
 
 
-def make_study(rounds: Rounds, delivery: Delivery = Delivery(window_s=0.0)) -> Study:  # noqa: B008 - frozen
-    return Study("digits", rounds=rounds, delivery=delivery, privacy=Privacy("sealed", trusted_sites=True))
+def make_study(rounds: Rounds, delivery: Delivery = NO_WINDOW, max_drop: float = 1.0) -> Study:
+    privacy = Privacy("sealed", trusted_sites=True)
+    return Study(
+        "digits", rounds=rounds, delivery=delivery, privacy=privacy, aggregation=Aggregation(most_drop=max_drop)
+    )
+
+
+def make_metrics(accuracy: float) -> Metrics:
+    """Return metrics whose loss rises as the accuracy falls, as a rollback requires."""
+    return Metrics(accuracy, 1.0 - accuracy, 1000)
 
 
 def parse_round(model: str) -> int:

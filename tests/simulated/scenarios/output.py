@@ -9,13 +9,12 @@ from appliance.protocol.messages import (
     LeaderKeyAnnouncement,
     LeaderStatement,
     ModelStoredAck,
-    Participation,
     RoundAnnouncement,
     SealingParameters,
-    UpdateReady,
 )
 from appliance.protocol.model_metadata import Encoding, RoundKind
 from appliance.protocol.secagg_messages import Cohort
+from appliance.protocol.site_work import SiteWork
 
 NameLookup = Callable[[object], str]
 """Maps a digest, update id, handle or key id to its symbolic name (m4, u1, k1)."""
@@ -24,6 +23,25 @@ ROUND_KIND_SUFFIXES: dict[RoundKind, str] = {
     "train": "",
     "judge": ", evaluation only",
 }
+WORKING = "is working"
+INTERRUPTIONS = {
+    actions.Interruption.PAUSE_IF_RESUMABLE: "pauses training, if it can resume",
+    actions.Interruption.PAUSE: "pauses training",
+    actions.Interruption.STOP: "stops training",
+}
+
+
+def format_work(report: SiteWork) -> str:
+    """Return the state of a site's work as a clause without its subject."""
+    clauses = []
+    for study, work in report.studies.items():
+        if work.absence is not None:
+            clauses.append(f"can't work for {study} ({work.absence})")
+        elif work.state == "finished":
+            clauses.append(f"has finished {study}")
+        elif work.state == "queued":
+            clauses.append(f"has queued {study}")
+    return " and ".join(clauses) or WORKING
 
 
 def format_action(action: actions.Action, name: NameLookup) -> str:
@@ -84,22 +102,14 @@ def _format_participant_action(action: actions.Action, name: NameLookup) -> str:
             return f"decrypts the body of {name(digest)}"
         case actions.SendToLeader(to, ModelStoredAck() as ack):
             return f"sends to {to}: {name(ack.digest)} of round {ack.round} is stored, term {ack.term}"
-        case actions.SendToLeader(to, Participation() as message):
-            if message.absence is None:
-                return f"sends to {to}: I can participate in round {message.round}"
-            return f"sends to {to}: I can't participate in round {message.round} ({message.absence})"
-        case actions.SendToLeader(to, UpdateReady() as message):
-            return f"sends to {to}: my update of round {message.round} is finished"
         case actions.Train(round_, base, _, "train"):
             return f"trains for round {round_} on {name(base)}"
         case actions.Train(round_, base, _, "judge"):
             return f"evaluates {name(base)} for round {round_}"
         case actions.Train(round_, _, _, "describe"):
             return f"computes column statistics for round {round_}"
-        case actions.StopTraining():
-            return "stops training"
-        case actions.PauseTraining():
-            return "pauses training"
+        case actions.InterruptTraining(_, interruption):
+            return INTERRUPTIONS[interruption]
         case sealed.RequestToken(leader, _, round_, token_key):
             return f"requests its token of round {round_} with {name(token_key)} from {leader}"
         case sealed.SendUpdate(update, _, encoding, _):
