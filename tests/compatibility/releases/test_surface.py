@@ -36,6 +36,9 @@ INTENDED_CHANGES = (
     *(f"formats / mesh / <{tag}>" for tag in ("Masked", "ModelWanted", "Taken")),
     "formats / envelope to the leader / <ModelRequest>",
     "formats / envelope to a participant / <ModelReply>",
+    # ``Work`` replaces these. No round runs until the cluster has committed its protocol.
+    *(f"formats / mesh / <{tag}>" for tag in ("Participation", "Finished")),
+    "formats / leader's statement / <Opening>.extension",
 )
 """The beginnings of the changes that the changelog names, or that concern nothing in the manual."""
 NEW_EXCHANGE = "privacy.exchange: default changed from 'sealed' to 'sum'"

@@ -8,6 +8,7 @@ from tests.security.mutations.replication import REPLICATION
 from tests.security.mutations.secagg import SECAGG
 from tests.security.mutations.secrecy import SECRECY
 from tests.security.mutations.signatures import SIGNATURES
+from tests.security.mutations.site_work import SITE_WORK
 
 MUTATIONS = (
     *ELECTIONS,
@@ -18,4 +19,5 @@ MUTATIONS = (
     *LOG_ROLLBACK,
     *SECRECY,
     *SECAGG,
+    *SITE_WORK,
 )

@@ -57,7 +57,8 @@ SECRECY = (
         "update sent without a token",
         SEALED_PARTICIPANT,
         "        if self._token_key != sealing.token_key:\n"
-        "            return SubmissionResult(ParticipantPhase.AWAITING_TOKEN)\n",
+        "            return SubmissionResult(ParticipantPhase.AWAITING_TOKEN, "
+        "self._request_token(announcement, now))\n",
         "",
         "the leader rejects it forever",
     ),
@@ -77,10 +78,17 @@ SECRECY = (
     ),
     Mutation(
         "token for a non-member",
-        AGGREGATOR,
-        "        is_relevant = member in self.membership.members and self._is_current(message.term, message.round)\n",
-        "        is_relevant = self._is_current(message.term, message.round)\n",
+        "appliance/federation/sealed/aggregator.py",
+        "if self._token_key and member in self._senders:",
+        "if self._token_key:",
         "the update of a non-voter counts",
+    ),
+    Mutation(
+        "acknowledgement of a non-member counts",
+        AGGREGATOR,
+        "        is_relevant = member in self.membership.members and self._is_current(ack.term, ack.round)\n",
+        "        is_relevant = self._is_current(ack.term, ack.round)\n",
+        "a model is committed before a quorum of the voters has stored it",
     ),
     Mutation(
         "second token for a member",

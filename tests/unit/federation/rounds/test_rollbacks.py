@@ -67,6 +67,22 @@ def test_next_round_starts_from_restored_model() -> None:
     assert core.aggregator.rollback is None
 
 
+def test_round_does_not_open_before_its_updates_after_a_failed_rollback() -> None:
+    core = new_core()
+    lead_after_round(core, 2)
+    core.aggregator.on_collector_event(sealed.TokenKeyCreated(bytes(256)), START, for_round=(2, 3))
+    for site in range(3):
+        update = UpdateDecrypted(site, site.to_bytes(16), site.to_bytes(32), 3, model(2).digest, 10, "")
+        core.aggregator.on_collector_event(update, START)
+    core.roll_back(1, START)
+    core.on_model_stored(model(3).digest, START)
+    assert do.RestoreModel(2, 4, model(1).digest) in core.on_entries_committed([commit(model(3, term=2), 2)], START)
+
+    core.aggregator.on_aggregation_failed(2, 4, "the model is corrupt", START)
+    assert opened_rounds(core.aggregator.on_key_ready(2, b"2" * 32, bytes(256), START)) == []
+    assert opened_rounds(finish_training(core)) == [(4, model(3).digest)]
+
+
 def test_rollback_target_is_retained_while_earlier_round_commits() -> None:
     """That commit moves the target out of the retention window, and decides this leader's other proposals."""
     core = new_core(members=1, models=Models(keep=2))
