@@ -22,6 +22,11 @@ IMAGE_SITES = {
     "pooled": "pooled",
 }
 VALIDATED_TABLES = {"lung": "Cox", "rotterdam": "Cox", "gbsg": "Cox", "flchain": "logistic", "heart": "logistic"}
+SECOND_STUDIES = {
+    "count": "a count at the first study's sites, the slow one included",
+    "other-sites": "ten short rounds, without a common site",
+    "fast-sites": "ten short rounds at the first study's fast sites",
+}
 ROBUST_STRATEGIES = ("median", "trimmed-mean", "krum", "norm-clipping")
 FAULTS = {
     "none": "none",
@@ -286,6 +291,26 @@ BLOCKS: Mapping[str, str] = {
     "trial_failover": (
         "With those settings and a small model, the next model follows {trial_failover[current model_s]:.1f} s after "
         "the kill."
+    ),
+    "virtual_studies": _table(
+        ("A second study", "Seconds alone", "Beside the first"),
+        (
+            (
+                label,
+                f"{{virtual_studies[{case} current alone_s]:.0f}}",
+                f"{{virtual_studies[{case} current beside_s]:.0f}}",
+            )
+            for case, label in SECOND_STUDIES.items()
+        ),
+    ),
+    "virtual_scripts": (
+        "Two studies of 30 short rounds at the same sites, which need 3 s to change studies, take "
+        "{virtual_studies[scripts current ratio]:.2f} times as long together as one after the other."
+    ),
+    "side_by_side": (
+        "On three real nodes, a count takes {side_by_side[count alone_s]:.1f} s alone, and "
+        "{side_by_side[count beside_s]:.1f} s during a script's epoch. Two `federate` scripts with 40 rounds of 0.5 s "
+        "take {side_by_side[scripts ratio]:.2f} times as long together as one after the other."
     ),
     "history": (
         "With 1,000 finished studies, an idle leader needs {history[1000 current ratio]:.1f} times the CPU time that "

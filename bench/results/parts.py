@@ -215,6 +215,8 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "trial_failover": Benchmark("python -m bench.trial_failover", _by_case),
     "history": Benchmark("python -m bench.virtual history", _by_case_and_release),
     "virtual_rounds": Benchmark("python -m bench.virtual rounds", _by_case_and_release),
+    "virtual_studies": Benchmark("python -m bench.virtual studies", _by_case_and_release),
+    "side_by_side": Benchmark("python -m bench.side_by_side", _by_case),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "links": Benchmark("python -m bench.wan --suite base ten lossy uneven sealed", _links, opt_in=True),
     "long_link": Benchmark("python -m bench.wan --suite long", _links, opt_in=True),

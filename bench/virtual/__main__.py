@@ -14,6 +14,8 @@ from appliance.protocol.settings import MIN_UPDATES
 from bench.arguments import at_least
 from bench.releases import Release
 
+STUDY_CASES = ("count", "other-sites", "fast-sites", "scripts")
+
 
 def main() -> None:
     """Run the command line."""
@@ -60,6 +62,9 @@ def _parse_arguments() -> argparse.Namespace:
     history.add_argument("--studies", dest="cases", type=at_least(1), nargs="+", default=[1, 300, 1000])
     rounds = benchmarks.add_parser("rounds")
     rounds.add_argument("--cases", type=_round_case, nargs="+", default=["trees", 20, 40])
+    studies = benchmarks.add_parser("studies")
+    studies.add_argument("--cases", choices=STUDY_CASES, nargs="+", default=STUDY_CASES)
+    studies.set_defaults(baseline=None)
     for each in (history, rounds):
         each.add_argument("--baseline", metavar="COMMIT", help="also measure this commit")
     return parser.parse_args()

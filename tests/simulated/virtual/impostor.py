@@ -36,6 +36,7 @@ from appliance.protocol.messages import (
     encode,
 )
 from appliance.protocol.model_metadata import Encoding
+from appliance.protocol.site_work import SiteWork, StudyWork
 from tests.simulated.virtual.cluster import Cluster
 from tests.simulated.virtual.network import VirtualMesh
 from tests.simulated.virtual.threads import FixedKeyPool
@@ -91,6 +92,8 @@ class Impostor:
                 self.announcement = statement
             elif isinstance(statement, RoundAnnouncement):
                 self._on_round_announcement(statement)
+        elif isinstance(message, SiteWork) and message.leader is not None:
+            self._claim_update(message)
         elif isinstance(message, TokenReply) and self.round_announcement is not None:
             self.token = self._tokens.finalize(*_token_key(self.round_announcement), message.signature)
         elif isinstance(message, EnvelopeMessage):
@@ -98,6 +101,11 @@ class Impostor:
             if key is not None:
                 reply = decode_to_participant(open_envelope(message.envelope, PrivateKey(key, secret=REPLY_SECRET)))
                 self.receipts[reply.update_id] = reply
+
+    def _claim_update(self, leaders_report: SiteWork) -> None:
+        """Claim a finished update, since a round opens only then. The cluster has a single study."""
+        finished = StudyWork(after=leaders_report.next_round - 1, state="finished")
+        self.mesh.broadcast(SiteWork(next_round=leaders_report.next_round, studies={"toy": finished}))
 
     def _on_round_announcement(self, round_announcement: RoundAnnouncement) -> None:
         """Request a token for each new round, as an honest participant does."""

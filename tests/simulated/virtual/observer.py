@@ -27,7 +27,7 @@ from appliance.node.node import RunningNode
 from appliance.protocol.messages import EnvelopeMessage, RoundAnnouncement
 from appliance.protocol.model_metadata import Encoding, GlobalModel, MaskedSum
 from appliance.protocol.secagg_messages import Ranges
-from appliance.site.work_orders import Assignment
+from appliance.site.work_orders import Assignment, WorkOrder
 from appliance.system.checksummed import Absent
 from appliance.trainer.process.study_session import Session
 from tests.simulated.virtual.threads import virtual_sleep
@@ -80,6 +80,7 @@ class Observer:
         checks_resumption: whether an interrupted run must resume, except at the ``failed_writers``.
         failure_rate: the fraction of training runs that fail.
         trained: all training runs that started.
+        starting: the order of the run whose duration is being drawn.
         authors: the author of each finished update.
         aggregated: the inputs of each aggregated model, by round and digest: training may reproduce an earlier model.
         refusals: the reasons for rejected updates.
@@ -94,6 +95,7 @@ class Observer:
     checks_resumption: bool = False
     failure_rate: float = 0.0
     trained: list[tuple[NodeName, Round, Digest]] = field(default_factory=list)
+    starting: WorkOrder | None = None
     authors: dict[bytes, NodeName] = field(default_factory=dict)
     aggregated: dict[tuple[Round, Digest], ModelInputs] = field(default_factory=dict)
     refusals: list[tuple[NodeName, str]] = field(default_factory=list)
@@ -145,6 +147,7 @@ class Observer:
             is_new = self.finished.get(name, {}).get(order.study.name) != job
             self._expect(is_new, f"invariant 5: {name} repeats a finished training run: {job}")
             self.trained.append((name, order.round, order.base))
+            self.starting = order
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
             batch_seconds[order.study.name] = batch_s
             if random.random() < self.failure_rate:

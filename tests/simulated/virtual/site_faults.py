@@ -67,16 +67,20 @@ def repair(cluster: Cluster, name: NodeName) -> None:
     vars(services.secagg_jobs).pop("input_vector", None)
 
 
-def slow_down_training(cluster, site, seconds, *, step_s=2.0, hang_s=0.0):
-    """Let a site's next training first take steps for ``seconds``, and then take none for ``hang_s``."""
+def slow_down_training(cluster, site, seconds, *, step_s=2.0, hang_s=0.0, study=None):
+    """Let a site's next training first take steps for ``seconds``, and then take none for ``hang_s``.
+
+    With ``study``, this applies to each training of that study instead.
+    """
     trainer = cluster[site]._services.trainer
     run = trainer.run
 
     def run_slowly(assignment):
-        if assignment.order.kind != "train":
+        if assignment.order.kind != "train" or study not in (None, assignment.order.study.name):
             return run(assignment)
 
-        trainer.run = run
+        if study is None:
+            trainer.run = run
         began_at = cluster.loop.time()
         steps = 0
         while not assignment.is_done and cluster.loop.time() < began_at + seconds + hang_s:

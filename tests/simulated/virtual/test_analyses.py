@@ -165,15 +165,13 @@ async def test_changed_table_is_refused_and_every_member_learns_the_site(tmp_pat
 
 @pytest.mark.release
 @on_virtual_time
-async def test_analysis_runs_between_rounds_and_keeps_their_interval(tmp_path):
+async def test_analysis_runs_beside_training_and_keeps_its_interval(tmp_path):
     rounds = Rounds(interval_s=30.0, deadline_s=60.0)
     async with with_tables(tmp_path, rounds=rounds, training_s=lambda *_: 4.0) as cluster:
-        await cluster.until(lambda: cluster[cluster.leader]._core.participant.phase.name == "TRAINING")
+        await cluster.until(lambda: cluster[cluster.leader]._core.scheduler.training)
         await start(cluster, min({*SITES} - {cluster.leader}), analysis())
         await assert_exact(cluster)
         await cluster.until(lambda: len(lineage(cluster, "toy")) == 3)
-        studies = [model.study for model in cluster.lineage]
-        assert studies == ["toy", "toy", *["stats"] * 5, "toy"]
         first, second = (model.committed_at - model.duration_s for model in lineage(cluster, "toy")[1:])
         assert second - first > 29
 

@@ -21,7 +21,7 @@ async def test_study_continues(tmp_path, exchange, event):
         leader = await cluster.wait_for_leader()
         site, absent, _ = sorted(cluster.up.keys() - {leader})
         await cluster.stop(absent)
-        await cluster.until(lambda: cluster[site]._core.participant.pending_update)
+        await cluster.until(lambda: cluster[site]._core.participant.updates.by_study)
 
         number = int(site[-1])
         write_table(tmp_path / f"{number}.csv", number, rows=190)

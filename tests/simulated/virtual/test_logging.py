@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from appliance.common.errors import StateError
 from appliance.common.ids import Digest, NodeName
-from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.federation.storage.updates import PendingUpdate, UpdateStore
 from appliance.protocol.settings import Rounds
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -107,7 +106,7 @@ async def test_persistent_fault_is_not_logged_as_recovered(tmp_path: Path, monke
         await cluster.until(lambda: len(cluster.find_logs("training for round", "node0")) >= 2)
         cluster.configure_trainer("node0", hours=("00:00-00:01",))
         cluster["node0"].reload()
-        await cluster.until(lambda: cluster["node0"]._core.participant.phase is ParticipantPhase.OUTSIDE_HOURS)
+        await cluster.until(lambda: cluster["node0"]._core.scheduler.outside_hours)
         assert cluster.faults() == {"node0": ["training: the disk is broken"]}
         assert not cluster.find_logs("training: recovered", "node0")
 

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.settings import Privacy
 from tests.simulated.virtual.cluster import running
@@ -21,7 +20,7 @@ async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damag
     async with running(tmp_path) as cluster:
         await cluster.wait_for_round(1)
         name = next(name for name in cluster.configs if name != cluster.leader)
-        await cluster.until(lambda: cluster[name]._core.participant.phase is ParticipantPhase.FINISHED)
+        await cluster.until(lambda: cluster[name]._core.participant.updates.by_study)
         round_ = cluster.lineage[-1].round + 1
         pending = cluster.processes[name].config.state / "update" / "update"
         cluster.allow_file_loss()
@@ -46,7 +45,7 @@ async def test_base_model_that_is_damaged_on_the_leader_costs_seconds(tmp_path: 
         core = leader._core
         cluster.network.delay_s = (0.1, 0.11)  # so that each step of the round can be observed
         if moment == "trained":
-            await cluster.until(lambda: core.participant.phase is ParticipantPhase.FINISHED)
+            await cluster.until(lambda: core.participant.updates.by_study)
         else:
             await cluster.until(lambda: core.studies.masked_sum)
 

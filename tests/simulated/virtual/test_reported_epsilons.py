@@ -87,7 +87,7 @@ async def test_new_budget_applies_to_a_pending_update(tmp_path, exchange, change
     async with running(tmp_path, nodes=4, **settings) as cluster:
         await all_up(cluster)
         trained = report_epsilons(cluster, lambda _: 50.0)
-        await cluster.until(lambda: trained and cluster[SITE]._core.participant.pending_update, within_s=600)
+        await cluster.until(lambda: trained and cluster[SITE]._core.participant.updates.by_study, within_s=600)
 
         set_budget(cluster)
         cluster.allow_file_loss()  # the update is discarded, so its training is repeated

@@ -2,7 +2,7 @@
 
 import pytest
 
-from appliance.federation.rounds.participation import RoundMembers
+from appliance.federation.rounds.round_members import RoundMembers
 from appliance.federation.secagg import participant_handler as secagg_participant
 from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
@@ -44,7 +44,7 @@ def assert_waits_for(cluster, site, kind, command):
 def ignore_demoted_members(cluster, name, monkeypatch):
     """Make a node lead as if demoted members were no sites, and sign any sum that it proposes."""
     core = cluster[name]._core
-    membership = core.aggregator.membership
+    membership = core.membership
     membership.set_members = lambda voters, byzantine, _: RoundMembers.set_members(membership, voters, byzantine)
     honest = secagg_participant.validate_cohort
     monkeypatch.setattr(
@@ -153,7 +153,7 @@ async def test_quorum_of_all_sites_keeps_a_leader_from_omitting_one(tmp_path, mo
     async with running(tmp_path, rounds=Rounds(quorum=4, interval_s=3.0, deadline_s=20.0), **SUM) as cluster:
         site, backup = await lose_follower(cluster)
         ignore_demoted_members(cluster, cluster.leader, monkeypatch)
-        monkeypatch.setattr(RoundMembers, "updates_needed", 3)
+        monkeypatch.setattr(RoundMembers, "can_close_with", lambda _self, _round, sites: len(sites) >= 3)
         if is_restored:
             await demote(cluster, site, backup, learner_s=100)
         await cluster.run(25)

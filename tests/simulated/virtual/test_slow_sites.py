@@ -7,12 +7,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.protocol.messages import Extension
-from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Consensus, Privacy
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import start, submit_request
+from tests.simulated.virtual.operators import start
 from tests.simulated.virtual.site_faults import hang_training, slow_down_training
 from tests.simulated.virtual.table_studies import CONSENSUS, is_finished, prepare_sites, slow_ticks, states, study
 
@@ -130,20 +128,13 @@ async def test_limit_holds_under_changing_leaders(tmp_path):
 
 
 @on_virtual_time
-async def test_followers_replace_a_leader_that_claims_progress_beyond_the_limit(tmp_path):
+async def test_followers_replace_a_leader_that_waits_beyond_the_limit(tmp_path):
     async with sites(tmp_path) as cluster:
         leader = cluster.leader
-
-        def postpone_forever(current, _collector, now):
-            current.extension = Extension(sites={SLOW: 50, "stranger": 50}, waited_s=0.0)
-            current.deadline = now + 100
-
-        cluster[leader]._core.aggregator._wait_for_advancing_sites = postpone_forever
+        cluster[leader]._core.membership.is_due = lambda _: False
         slow_down_training(cluster, SLOW, 1000)
         await start(cluster, "node0", patient(max_training_s=30.0))
-        await cluster.run(20)
-        assert all(wait_at(cluster, site).sites == {SLOW: 50} for site in cluster.up)
-        assert (await trained_model(cluster, 70)).leader != leader
+        assert (await trained_model(cluster, 90)).leader != leader
 
 
 @on_virtual_time
@@ -162,21 +153,16 @@ async def test_member_outside_the_study_ends_the_wait(tmp_path):
 
 
 @on_virtual_time
-async def test_only_a_pause_ends_the_wait_for_a_site_that_the_quorum_needs(tmp_path):
+async def test_wait_for_a_site_that_the_quorum_needs_cannot_be_ended_and_delays_no_other_study(tmp_path):
     async with sites(tmp_path) as cluster:
         slow_down_training(cluster, SLOW, 1000)
         await start(cluster, "node0", patient(replace(SUM, sites=("node0", "node1", SLOW))))
         await cluster.run(15)
         await start(cluster, "node2", study("other", last=1, privacy=replace(SUM, sites=("node0", "node1", "node2"))))
 
-        assert wait_at(cluster, "node0").command == "p2pfl-node study pause patient"
-        assert not wait_at(cluster, "node2").command
-        assert "node0, node1, node3" in wait_at(cluster, "node2").advice
         for site in ("node0", "node2"):
-            with pytest.raises(OperatorError, match="study pause patient"):
+            with pytest.raises(OperatorError, match=SLOW):
                 cluster[site].end_wait("patient")
-
-        await submit_request(cluster, "node0", SetStudyState("patient", "pause"))
         await cluster.until(lambda: is_finished(cluster, "other"), within_s=30)
 
 
@@ -193,7 +179,7 @@ async def test_ended_wait_continues_if_the_quorum_comes_to_need_the_slow_site(tm
         await cluster.run(60)
 
         assert wait_at(cluster, SLOW).sites.keys() == {SLOW}
-        assert not leader._core.aggregator.pacer.missed_deadlines
+        assert not leader._core.board.rounds["patient"].missed_deadlines
         model = await trained_model(cluster, 40)
         assert (model.updates, model.term) == (3, term)
 
@@ -208,7 +194,8 @@ async def test_peers_see_only_a_coarse_fraction_and_none_with_epsilon(tmp_path, 
         seen = set()
 
         def is_trained():
-            seen.update(cluster["node0"]._core.scheduler.extension.sites.values())
+            if report := cluster["node0"]._core.board.reports.get(SLOW):
+                seen.update(work.percent for work in report.studies.values())
             return states(cluster)["patient"].trained_rounds
 
         await cluster.until(is_trained, within_s=120)

@@ -15,8 +15,7 @@ NODES = tuple(f"node{number}" for number in range(7))
 
 def set_training_times(cluster, seconds, **by_site):
     def training_s(_, site):
-        order = cluster[site]._services.participant_jobs.assignment.order
-        return by_site.get(site, seconds) if order.kind == "train" else 0.1
+        return by_site.get(site, seconds) if cluster.observer.starting.kind == "train" else 0.1
 
     cluster.observer.training_s = training_s
 
@@ -125,7 +124,7 @@ async def test_round_that_needs_two_nights_ends_beside_a_daily_study(tmp_path):
 
 @pytest.mark.release
 @on_virtual_time
-async def test_site_that_loads_slowly_takes_part_in_every_turn(tmp_path):
+async def test_site_that_loads_slowly_takes_part_in_every_round(tmp_path):
     async with consortium(tmp_path) as (cluster, _):
         set_training_times(cluster, 0.5, node3=3.6)
         cluster["node3"]._services.trainer.load_s = 1.6
@@ -137,15 +136,16 @@ async def test_site_that_loads_slowly_takes_part_in_every_turn(tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("exchange", "load_s", "updates"), [("sum", 40, 4), ("sealed", 40, 4), ("sum", 1000, 3)])
+@pytest.mark.parametrize(("exchange", "load_s", "updates"), [("sum", 40, 4), ("sealed", 40, 4), ("sum", 10_000, 3)])
 @on_virtual_time
 async def test_round_after_another_study_waits_for_a_load_up_to_a_limit(tmp_path, exchange, load_s, updates):
     async with consortium(tmp_path) as (cluster, _):
         await start(cluster, "node0", study("model", deadline_s=8.0, interval_s=10.0, privacy=Privacy(exchange)))
         await cluster.until(lambda: states(cluster)["model"].trained_rounds == 1)
-        await run_count(cluster)
+        await start(cluster, "node0", study("other", last=1))
+        await cluster.until(lambda: is_finished(cluster, "other"))
         cluster["node3"]._services.trainer.load_s = load_s
-        await cluster.until(lambda: states(cluster)["model"].trained_rounds == 2, 110)
+        await cluster.until(lambda: states(cluster)["model"].trained_rounds == 2, 2400)
         assert states(cluster)["model"].lineage.head.updates == updates
         assert len(cluster.invariants.leaders) == 1
         assert not cluster.find_logs("commits no model")

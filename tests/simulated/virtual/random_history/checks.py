@@ -4,6 +4,7 @@ from appliance.backup.ledgers import reconcile
 from appliance.common.absence_reasons import OFFLINE_REASONS
 from appliance.common.ids import compute_digest
 from appliance.evidence import check
+from appliance.federation.studies.runnable import can_advance
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.trainer.privacy.restore_record import write_record
@@ -17,7 +18,6 @@ from tests.simulated.virtual.table_studies import leading_core, states
 
 REJOIN_TIMEOUT_S = 90.0
 FINISH_TIMEOUT_S = 400.0
-"""A study that has yielded after 15 s is retried after 15 times as long."""
 
 
 async def wait_for_members(history: History) -> None:
@@ -67,7 +67,7 @@ def find_obstacle(history: History, state: StudyState) -> str:
     obstacles = {
         "a broken task": "odd" in study.task.options,
         "false results": sites & history.lying,
-        "too few sites": (unable | refused) & sites and not core.scheduler.can_advance(core.studies, state, unable),
+        "too few sites": (unable | refused) & sites and not can_advance(core.studies, state, history.members, unable),
         "a site that never decides": unable & set(state.undecided_sites(history.members)),
         "changed rows in an analysis": changed and not study.kind.has_model,
         "changed rows in a repeated round": changed & lost_work or (changed and is_repeated),

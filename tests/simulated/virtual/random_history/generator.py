@@ -114,7 +114,7 @@ def draw_plan(seed: int) -> Plan:
         has_anchors=has_anchors,
         deadline_s=deadline_s,
         has_short_outages=has_short_outages,
-        actions=("start", "start", *actions),
+        actions=("start", "start", "start", *actions),
         lasting_failure=lasting_failure,
     )
     return plan if is_long else _add_slow_sites(plan)
@@ -149,9 +149,7 @@ def _training_s(history: History, slow_share: float, random: Random, site: str) 
     if random.random() < slow_share:
         seconds *= 8
     seconds += queued_s
-    node = history.cluster.up.get(site)
-    assignment = node and node._services.participant_jobs.assignment
-    if assignment and assignment.order.study.task.has_trees:
+    if history.cluster.observer.starting.study.task.has_trees:
         return seconds / TREE_REPORTS
     return seconds
 

@@ -64,7 +64,7 @@ class History:
     @property
     def members(self) -> frozenset[NodeName]:
         """The voters and the demoted members."""
-        return leading_core(self.cluster).aggregator.membership.sites if self.cluster.up else frozenset()
+        return leading_core(self.cluster).membership.sites if self.cluster.up else frozenset()
 
     @property
     def running(self) -> list[NodeName]:

@@ -5,6 +5,7 @@ from collections.abc import Collection
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
+from appliance.federation.studies.runnable import can_advance, missing_approvals
 from appliance.protocol.operator_requests import Request, RollBack, SetStudyState
 from appliance.sdk.views.problems import ProblemView
 from tests.simulated.virtual import site_faults
@@ -23,7 +24,7 @@ PATIENCE_S = 10.0
 
 
 def _members(cluster: Cluster) -> list[NodeName]:
-    return sorted(leading_core(cluster).aggregator.membership.members & cluster.up.keys())
+    return sorted(leading_core(cluster).membership.members & cluster.up.keys())
 
 
 async def try_request(cluster: Cluster, study: StudyName, request: Request) -> None:
@@ -79,11 +80,12 @@ def _awaited_sites(cluster: Cluster, study: StudyName) -> set[NodeName]:
     """Return the sites that have left, and whose return would let the study continue."""
     core = leading_core(cluster)
     state = core.studies.by_name[study]
-    down = set(state.sites(core.scheduler.members)).intersection(core.scheduler.members) - cluster.up.keys()
-    if state.state != "open" or core.scheduler.missing_approvals(state):
+    members = core.membership.sites
+    down = set(state.sites(members)).intersection(members) - cluster.up.keys()
+    if state.state != "open" or missing_approvals(state, members):
         return set()
-    needs_them = not core.scheduler.can_advance(core.studies, state, down)
-    return down if needs_them and core.scheduler.can_advance(core.studies, state, ()) else set()
+    needs_them = not can_advance(core.studies, state, members, down)
+    return down if needs_them and can_advance(core.studies, state, members, ()) else set()
 
 
 def _explanation(cluster: Cluster, study: StudyName, problems: list[ProblemView]) -> ProblemView | None:

@@ -20,6 +20,8 @@ FEATURES = (
     "several open studies",
     "three or four open studies",
     "open studies at different sites",
+    "three studies in progress",
+    "a commit while a site trains another study",
     "a study that resumes after another",
     "an interval",
     "an analysis",
@@ -111,7 +113,11 @@ def committed_features(cluster: Cluster, node: RunningNode, result: GlobalModel 
     has_updates = not is_sum and result.updates > 0 and not result.is_tally
     is_sealed = study.privacy.exchange == "sealed"
     earlier_studies = [name for name, _ in itertools.groupby(model.study for model in cluster.lineage)]
+    in_progress = [round_ for round_ in node._core.board.active if round_.plan.head is not None]
+    running_jobs = [job for each in cluster.up.values() for job in each._core.scheduler.jobs]
     is_present = {
+        "three studies in progress": len(in_progress) >= 3,
+        "a commit while a site trains another study": any(job.study != result.study for job in running_jobs),
         "several open studies": len(open_sites) >= 2,
         "three or four open studies": len(open_sites) >= 3,
         "open studies at different sites": len(set(open_sites)) >= 2,

@@ -1,4 +1,4 @@
-"""Studies take turns between rounds, unless a turn would change a result."""
+"""Studies run side by side, unless sharing a site would change a result."""
 
 import itertools
 
@@ -6,14 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.federation.rounds.participant_state import ParticipantPhase
+from appliance.federation.rounds.site_jobs import STAY_TO_LOAD_RATIO
 from appliance.protocol.messages import SitePrograms
-from appliance.protocol.operator_requests import OTHER_ROUND_IS_OPEN, RollBack, SetStudyState
+from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.settings import Data, Delivery, Privacy, TaskSettings, Training
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.site_faults import hang_training, slow_down_training
+from tests.simulated.virtual.table_studies import is_finished
 from tests.simulated.virtual.test_studies import lineage, wait_until_finished
 
 MOMENTUM = TaskSettings(name="toy:make_momentum", code=TOY.code)
@@ -41,38 +43,61 @@ def view(cluster, node, study):
     return next(details.view for details in cluster[node].studies() if details.view.name == study)
 
 
-def turns(cluster, since=0):
+def commit_order(cluster, since=0):
     return [name for name, _ in itertools.groupby(model.study for model in cluster.lineage[since:])]
-
-
-def trainers(cluster):
-    return [node._services.trainer for node in cluster.up.values()]
 
 
 def digests(cluster, study):
     return [model.digest for model in lineage(cluster, study)]
 
 
-@pytest.mark.release
 @on_virtual_time
-async def test_short_study_at_other_sites_does_not_wait_for_a_long_one(tmp_path):
+async def test_count_and_other_sites_do_not_wait_for_an_epoch(tmp_path):
+    async with running(tmp_path, nodes=4, start=False) as cluster:
+        add_tables(cluster)
+        cluster.start()
+        await without_first_study(cluster)
+        await begin(cluster, summed("long", 2, sites=("node0", "node1"), max_training_s=1e4), rounds=0)
+        slow_down_training(cluster, "node1", 1000)
+        await cluster.run(3)
+        job = cluster["node1"]._core.scheduler.training
+        trained = len(lineage(cluster, "long"))
+
+        await start(cluster, "node1", analysis(trusted_sites=True, sites=("node1", "node2")))
+        await start(cluster, "node1", summed("short", 2, sites=("node0", "node2", "node3")))
+        await cluster.until(lambda: is_finished(cluster, "stats", "short"), within_s=20)
+        assert job is not None
+        assert cluster["node1"]._core.scheduler.training is job
+        assert len(lineage(cluster, "long")) == trained
+        assert cluster["node1"]._services.trainer.loads.count("long") == 1
+
+
+@on_virtual_time
+async def test_round_waits_for_a_site_that_trains_another_study_first(tmp_path):
     async with running(tmp_path, nodes=4) as cluster:
         await without_first_study(cluster)
-        await begin(cluster, summed("long", 1000, sites=("node0", "node1")))
+        slow_down_training(cluster, "node3", 25)
+        await begin(cluster, summed("slow", 1), rounds=0)
+        await begin(cluster, summed("quick", 1, deadline_s=5.0), rounds=1)
+        assert lineage(cluster, "quick")[1].updates == 4
+        assert len(cluster.invariants.leaders) == 1
 
-        started_at = cluster.loop.time()
-        await start(cluster, "node2", summed("short", 1, sites=("node2", "node3")))
-        await wait_until_finished(cluster, "short")
-        assert cluster.loop.time() - started_at < 15
 
-        trained = len(lineage(cluster, "long"))
-        await cluster.until(lambda: len(lineage(cluster, "long")) > trained)
-        assert cluster["node0"]._services.trainer.loads.count("long") == 1
+@pytest.mark.release
+@on_virtual_time
+async def test_hung_training_gives_way_to_another_study(tmp_path):
+    async with running(tmp_path, nodes=3) as cluster:
+        await without_first_study(cluster)
+        hang_training(cluster, "node2", after_s=2)
+        await begin(cluster, summed("hung", 1, deadline_s=10.0, quorum=3), rounds=0)
+        await start(cluster, "node0", summed("healthy", 2, quorum=3))
+        await cluster.until(lambda: is_finished(cluster, "healthy"), within_s=40)
+        await cluster.until(lambda: is_finished(cluster, "hung"))
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
-def test_studies_give_the_same_models_with_turns_as_alone(tmp_path, exchange):
+def test_studies_give_the_same_models_together_as_alone(tmp_path, exchange):
     studies = [
         replace(toy_study(name, 6, task=task, exchange=exchange), training=Training(seed=seed))
         for seed, (name, task) in enumerate((("a", TOY), ("b", TABULAR), ("c", MOMENTUM)))
@@ -88,7 +113,7 @@ def test_studies_give_the_same_models_with_turns_as_alone(tmp_path, exchange):
                     await wait_until_finished(cluster, study.name)
             await wait_until_finished(cluster, "a", "b", "c")
             results[together] = {study.name: digests(cluster, study.name) for study in studies}
-            assert not together or len(turns(cluster)) > 4
+            assert not together or len(commit_order(cluster)) > 4
 
     results = {}
     run(folder=tmp_path / "alone", together=False)
@@ -99,7 +124,7 @@ def test_studies_give_the_same_models_with_turns_as_alone(tmp_path, exchange):
 @pytest.mark.release
 @pytest.mark.parametrize("interval_s", [0.0, 3.0])
 @on_virtual_time
-async def test_switching_takes_at_most_a_tenth_of_the_time_and_discards_no_work(tmp_path, interval_s):
+async def test_switching_takes_a_small_part_of_the_time_and_discards_no_work(tmp_path, interval_s):
     async with running(tmp_path, nodes=3, training_s=lambda *_: 2.0) as cluster:
         await without_first_study(cluster)
         trainer = cluster["node1"]._services.trainer
@@ -112,9 +137,9 @@ async def test_switching_takes_at_most_a_tenth_of_the_time_and_discards_no_work(
         trainer.change_result = lambda order, result: work.append((order.study.name, order.base)) or result
         await cluster.run(100)
 
-        assert 4 <= len(trainer.loads) <= 10
+        assert 4 <= len(trainer.loads) <= 100 / STAY_TO_LOAD_RATIO
         committed = {(model.study, model.base) for model in cluster.lineage}
-        assert set(work[:-1]) <= committed
+        assert set(work[:-2]) <= committed
         assert len(set(work)) == len(work)
 
 
@@ -139,7 +164,7 @@ async def test_study_uses_the_interval_of_another_which_keeps_its_pace(tmp_path)
 
 @pytest.mark.release
 @on_virtual_time
-async def test_waiting_for_a_slow_turn_is_no_stall(tmp_path):
+async def test_waiting_for_a_site_that_loads_another_study_is_no_stall(tmp_path):
     async with running(tmp_path, nodes=3, training_s=lambda *_: 0.5) as cluster:
         await without_first_study(cluster)
         await begin(cluster, summed("paced", None, interval_s=20.0, deadline_s=5.0))
@@ -148,15 +173,17 @@ async def test_waiting_for_a_slow_turn_is_no_stall(tmp_path):
         await start(cluster, "node0", summed("slow", None, deadline_s=200.0))
 
         await cluster.run(65)
-        paced = view(cluster, "node2", "paced")
-        assert paced.state == "waiting"
-        assert (paced.stall, paced.behind, paced.command) == (None, [], "")
-        assert view(cluster, "node2", "slow").left_s is None
+        assert view(cluster, "node2", "paced").stall is None
+        assert len(cluster.invariants.leaders) == 1
+        trained = len(lineage(cluster, "paced"))
+        cluster["node1"]._services.trainer.load_s = 0.0
+        await cluster.until(lambda: len(lineage(cluster, "paced")) > trained, within_s=400)
+        assert lineage(cluster, "paced")[-1].updates == 3
 
 
 @pytest.mark.release
 @on_virtual_time
-async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_to_pause(tmp_path):
+async def test_own_loop_keeps_its_state_and_delays_only_the_training_at_its_sites(tmp_path):
     async with running(tmp_path, nodes=4, start=False) as cluster:
         add_tables(cluster)
         cluster.start()
@@ -164,7 +191,7 @@ async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_t
         await start(cluster, "node1", analysis(trusted_sites=True, sites=("node1", "node2")))
         await wait_until_finished(cluster, "stats")
 
-        await begin(cluster, summed("loop", 20, MOMENTUM, sites=("node0", "node1")))
+        await begin(cluster, summed("loop", 40, MOMENTUM, sites=("node0", "node1")))
         interrupted = []
         trainer = cluster["node1"]._services.trainer
         after_batch = trainer.after_batch
@@ -175,18 +202,15 @@ async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_t
                 interrupted.append(assignment.order.study.name)
 
         trainer.after_batch = record_interruption
-        await cluster.until(lambda: cluster["node1"]._core.participant.phase is ParticipantPhase.TRAINING)
+        await cluster.until(lambda: cluster["node1"]._core.scheduler.training)
         await start(cluster, "node1", summed("shared", 1, sites=("node1", "node2")))
         await start(cluster, "node2", replace(analysis(trusted_sites=True, sites=("node1", "node2")), name="count"))
         await start(cluster, "node2", summed("apart", 1, sites=("node2", "node3")))
-        await wait_until_finished(cluster, "apart")
+        await wait_until_finished(cluster, "apart", "count")
 
-        for study in ("shared", "count"):
-            assert not lineage(cluster, study)
-            at_site, elsewhere = view(cluster, "node1", study), view(cluster, "node2", study)
-            assert at_site.behind == elsewhere.behind == ["loop"]
-            assert "node1" in elsewhere.phrase
-            assert (at_site.command, elsewhere.command) == ("p2pfl-node study pause loop", "")
+        assert not lineage(cluster, "shared")
+        for site in ("node1", "node2"):
+            assert view(cluster, site, "shared").behind == ["loop"]
 
         await wait_until_finished(cluster, "loop", "shared", "count")
         assert cluster["node1"]._services.trainer.loads.count("loop") == 1
@@ -208,20 +232,20 @@ async def test_program_that_names_no_study_gets_one_study_after_the_other(tmp_pa
         await cluster.stop(cluster.leader)
         cluster.start(*(cluster.configs.keys() - cluster.up.keys()))
         await wait_until_finished(cluster, "a", "b")
-        assert [name for name in turns(cluster, since) if name != "toy"] == ["a", "b"]
+        assert [name for name in commit_order(cluster, since) if name != "toy"] == ["a", "b"]
 
 
 @pytest.mark.release
 @on_virtual_time
-async def test_sealed_studies_with_compression_do_not_alternate(tmp_path):
+async def test_sealed_studies_with_compression_keep_their_own_residuals(tmp_path):
     async with running(tmp_path, nodes=3) as cluster:
         await without_first_study(cluster)
         delivery = Delivery(window_s=0.1, compression="int8")
         await begin(cluster, replace(toy_study("a", 10), delivery=delivery))
-        await start(cluster, "node0", replace(toy_study("b", 2), delivery=delivery))
+        await start(cluster, "node0", replace(toy_study("b", 4), delivery=delivery))
         await wait_until_finished(cluster, "a", "b")
-        assert turns(cluster)[-2:] == ["a", "b"]
-        assert turns(cluster).count("a") == 1
+        assert commit_order(cluster).count("a") > 2
+        cluster.observer.check_residuals(cluster.lineage, cluster.up)
 
 
 @pytest.mark.release
@@ -231,8 +255,9 @@ async def test_failing_study_takes_little_time_from_a_healthy_one(tmp_path):
         await without_first_study(cluster)
         await begin(cluster, summed("healthy", None))
         await start(cluster, "node0", summed("failing", 3, FAULTY))
+        trained = len(lineage(cluster, "healthy"))
         await cluster.run(300)
-        assert 2 <= cluster["node1"]._services.trainer.loads.count("healthy") <= 3
+        assert len(lineage(cluster, "healthy")) - trained > 0.7 * 300 / 5  # a round takes less than 5 s
 
 
 @on_virtual_time
@@ -246,15 +271,12 @@ async def test_rollback_names_its_study_and_interrupts_no_other(tmp_path):
 
         trainer = cluster["node1"]._services.trainer
         trainer.restart()
-        trainer.load_s = 40.0
+        trainer.load_s = 10.0
         await cluster.run(3)
-        with pytest.raises(OperatorError, match=OTHER_ROUND_IS_OPEN):
-            await submit_request(cluster, "node1", RollBack(0, study="a"))
-        trained = len(lineage(cluster, "b"))
-        await cluster.until(lambda: len(lineage(cluster, "b")) >= trained + 2)  # a waiting rollback would come between
-        assert not any(model.rolled_back_to is not None for model in cluster.lineage)
-
         await submit_request(cluster, "node1", RollBack(0, study="a"))
+        trained = len(lineage(cluster, "b"))
+        await cluster.until(lambda: len(lineage(cluster, "b")) > trained)
+
         [rollback] = [model for model in cluster.lineage if model.rolled_back_to is not None]
         assert (rollback.study, rollback.rolled_back_to) == ("a", 0)
         assert all(model.updates == 3 for model in lineage(cluster, "b")[1:])
@@ -290,7 +312,7 @@ async def test_private_studies_do_not_compete_for_the_budget_of_a_dataset(tmp_pa
         await cluster.until(lambda: not view(cluster, "node2", "b").lacks)
         assert view(cluster, "node2", "b").behind == ["a"]
         await wait_until_finished(cluster, "a", "b")
-        assert turns(cluster).count("a") == 1
+        assert commit_order(cluster).count("a") == 1
 
 
 @pytest.mark.release
