@@ -41,7 +41,8 @@ async def test_ml_kem_cluster_trains_and_node_with_other_suite_reports_mismatch(
         assert cluster.lineage[-1].updates == 4
         leader = await cluster.wait_for_leader()
         mismatched = next(name for name in cluster.configs if name != leader)
-        await cluster.stop(mismatched)
+        await cluster.until(lambda: cluster[mismatched]._core.participant.updates.by_study)
+        cluster.kill(mismatched)
         cluster.configure([mismatched], envelopes=Envelopes(rsa_bits=2048))
         cluster.start(mismatched)
         await cluster.until(lambda: "suite rsa" in str(cluster.faults().get(mismatched)))

@@ -46,7 +46,7 @@ async def test_node_recovers_from_crash_at_write(
         await cluster.until(lambda: name not in cluster.processes)
         assert cluster.invariants.leaders.get(1, first_leader) == first_leader
         cluster.start(name)
-        await cluster.run_rounds(2)
+        await cluster.wait_for_round(max(len(cluster.lineage), 1) + 1)  # the first round may precede its approval
         await cluster.until(lambda: not cluster.faults())
         cluster.observer.check_residuals(cluster.lineage, cluster.up)
         assert cluster.lineage[-1].updates == 3

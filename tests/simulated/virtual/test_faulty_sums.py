@@ -206,15 +206,17 @@ async def test_update_times_100_is_limited_if_the_study_asks_for_it(tmp_path):
 async def test_leader_that_alters_report_of_site_commits_no_sum_with_it(tmp_path):
     async with running(tmp_path, nodes=4, privacy=SHARED, rounds=rounds(quorum=4)) as cluster:
         victim = await follower_after_round(cluster, 2)
-        aggregator = cluster[cluster.leader]._core.aggregator
-        receive, leader, since = aggregator.on_member_message, cluster.leader, len(cluster.lineage)
+        core = cluster[cluster.leader]._core
+        receive, leader, since = core.on_site_work, cluster.leader, len(cluster.lineage)
 
         def receive_altered(member, message, now):
-            if member == victim and getattr(message, "report", None):
-                message = replace(message, report=replace(message.report, norms=Norms(0.0, 0.0)))
+            work = message.studies.get("toy")
+            if member == victim and work and work.report:
+                work = replace(work, report=replace(work.report, norms=Norms(0.0, 0.0)))
+                message = replace(message, studies={"toy": work})
             return receive(member, message, now)
 
-        vars(aggregator)["on_member_message"] = receive_altered
+        vars(core)["on_site_work"] = receive_altered
         await cluster.wait_for_round(since)
         assert cluster.lineage[since].leader != leader
         assert all(each[victim].norms.parameters for v, each in study(cluster).progress.sites.reports.items() if v)

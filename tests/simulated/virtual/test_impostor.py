@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator
 from itertools import pairwise
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -28,17 +29,29 @@ from tests.simulated.virtual.loop import on_virtual_time
 HONEST = ("node0", "node1")
 
 
+@contextlib.contextmanager
+def _counted_as_site(cluster):
+    """Count the impostor as live and approving, although it takes no part in consensus."""
+    with contextlib.ExitStack() as stack:
+        for node in cluster.up.values():
+            stack.enter_context(
+                mock.patch.object(node._services.consensus, "live_peers", lambda: frozenset(cluster.configs))
+            )
+            stack.enter_context(mock.patch.object(node._core.membership, "_has_approved", lambda *_: True))
+        yield
+
+
 @contextlib.asynccontextmanager
 async def cluster_with_impostor(directory: Path) -> AsyncIterator[tuple[Cluster, Impostor]]:
-    """Run two honest nodes and the impostor node2. Training is slow, so that a round is open most of the time."""
-    slowly = {"training_s": lambda random, _: random.uniform(2, 4)}
-    async with running(directory, nodes=3, start=False, **slowly) as cluster:
+    """Run two honest nodes and the impostor node2. A round stays open until the impostor sends an update."""
+    async with running(directory, nodes=3, start=False) as cluster:
         cluster.start(*HONEST)
         await cluster.wait_for_round(1)
         impostor = Impostor(cluster, "node2")
         async with impostor.mesh:
-            await cluster.until(lambda: impostor.is_ready)
-            yield cluster, impostor
+            with _counted_as_site(cluster):
+                await cluster.until(lambda: impostor.is_ready)
+                yield cluster, impostor
             await cluster.run_rounds(2)
         _assert_healthy(cluster)
 
@@ -157,7 +170,6 @@ async def test_member_impersonating_leader_is_rejected(tmp_path: Path) -> None:
             assert "node2 claims to lead" in reasons
             assert re.search(r"node2 signed it, .*another leader", reasons)
             assert f"signature of {announcement.leader} is invalid" in reasons
-        await cluster.run_rounds(2)
         status = cluster["node0"].status()
         assert status.leader in HONEST
         assert max(status.term, status.round) < 2**61
