@@ -302,11 +302,13 @@ class SiteScheduler:
     def _choose_training(self, startable: list[RoundParticipation], now: Monotonic) -> RoundParticipation | None:
         """Return the round to train: that of the loaded study during its stay, and else the one that waited longest."""
         stay = self.stay
-        loaded = None if stay is None else stay.study
-        own = next((each for each in startable if each.study == loaded), None)
+        if stay is None:
+            return min(startable, key=self._rank_first_training, default=None)
+
+        own = next((each for each in startable if each.study == stay.study), None)
         other = min((each for each in startable if each is not own), key=_last_round, default=None)
-        if stay is None or other is None:
-            return other or own
+        if other is None:
+            return own
 
         load_s = self._longest_load_s(stay, other)
         if now >= stay.committed_at + STAY_TO_LOAD_RATIO * load_s:
@@ -318,6 +320,11 @@ class SiteScheduler:
         head_start_s = load_s - stay.load_s
         until = stay.idle_since + head_start_s + load_s
         return None if self._may_continue(stay, until=until, now=now) else other
+
+    def _rank_first_training(self, round_: RoundParticipation) -> tuple[int, Round]:
+        """Return a round's sort key after a restart. Joining the study that other sites train spares them a change."""
+        training_sites = sum(report.training == round_.study for report in self._board.reports.values())
+        return -training_sites, _last_round(round_)
 
     def _longest_load_s(self, stay: Stay, other: RoundParticipation) -> float:
         """Return how long the sites of both studies need to load. They agree on it, so they change studies together."""

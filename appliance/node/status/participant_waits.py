@@ -54,7 +54,7 @@ def _describe_round(core: NodeCore, round_: RoundParticipation, now: Monotonic) 
         return WaitReason(reason=reason, since=round_.created_at, until=until)
     if fetch := core.scheduler.fetches.get(plan.base):
         reason = f"waiting for model {short_digest(plan.base)} from a peer"
-        return WaitReason(reason=reason, since=round_.created_at, until=fetch.next_at)
+        return WaitReason(reason=reason, since=round_.created_at, until=fetch.next_at if fetch.attempts else None)
     return None
 
 
@@ -72,4 +72,4 @@ def _describe_absence(core: NodeCore, round_: RoundParticipation, absence: Absen
         return "took no step in this round, waiting for the next one", None
     if absence == "late":
         return "its work did not advance, waiting to retry", Monotonic(history.deferred_until)
-    return "can't train now, waiting to retry", history.retry.next_at
+    return "can't train now, waiting to retry", max(history.retry.next_at, core.participant.storage_retry_at)

@@ -34,10 +34,9 @@ def _counted_as_site(cluster):
     """Count the impostor as live and approving, although it takes no part in consensus."""
     with contextlib.ExitStack() as stack:
         for node in cluster.up.values():
-            stack.enter_context(
-                mock.patch.object(node._services.consensus, "live_peers", lambda: frozenset(cluster.configs))
-            )
-            stack.enter_context(mock.patch.object(node._core.membership, "_has_approved", lambda *_: True))
+            members = frozenset(cluster.configs)
+            stack.enter_context(mock.patch.object(node._services.consensus, "live_peers", return_value=members))
+            stack.enter_context(mock.patch.object(node._core.membership, "_has_approved", return_value=True))
         yield
 
 

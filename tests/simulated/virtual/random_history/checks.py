@@ -1,14 +1,17 @@
 """What must hold once a history's faults have ended."""
 
+import contextlib
+
 from appliance.backup.ledgers import reconcile
 from appliance.common.absence_reasons import OFFLINE_REASONS
-from appliance.common.ids import compute_digest
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, compute_digest
 from appliance.evidence import check
 from appliance.federation.studies.runnable import can_advance
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.trainer.privacy.restore_record import write_record
-from tests.simulated.virtual.operators import read_evidence, start, toy_study
+from tests.simulated.virtual.operators import read_evidence, set_approval, start, toy_study
 from tests.simulated.virtual.random_history import remedies
 from tests.simulated.virtual.random_history.faults import add_members
 from tests.simulated.virtual.random_history.history import History
@@ -68,6 +71,7 @@ def find_obstacle(history: History, state: StudyState) -> str:
         "a broken task": "odd" in study.task.options,
         "false results": sites & history.lying,
         "too few sites": (unable | refused) & sites and not can_advance(core.studies, state, history.members, unable),
+        "a repeated sum without a site that has left": _exposed_sites(history, state) - set(history.running),
         "a site that never decides": unable & set(state.undecided_sites(history.members)),
         "changed rows in an analysis": changed and not study.kind.has_model,
         "changed rows in a repeated round": changed & lost_work or (changed and is_repeated),
@@ -91,6 +95,7 @@ async def finish_studies(history: History) -> None:
             if name not in resumed:
                 resumed.add(name)
                 await _resume(history, state)
+            await _agree_to_repeated_sum(history, state)
         await remedies.stop_endless_studies(cluster)
 
         await cluster.run(1.0)
@@ -102,6 +107,22 @@ async def finish_studies(history: History) -> None:
             if await remedies.finish_one(cluster, obstacles):
                 history.counts["a study that needs a remedy"] += 1
             end = cluster.loop.time() + FINISH_TIMEOUT_S
+
+
+def _exposed_sites(history: History, state: StudyState) -> set[NodeName]:
+    """Return the sites that must agree before a study's next sum."""
+    members = history.members
+    plan = leading_core(history.cluster).studies.build_plan(state)
+    able = state.approvers(state.sites(members)) - history.failed
+    return {each.site for each in plan.find_exposures(plan.expected_cohort(able, members), members)}
+
+
+async def _agree_to_repeated_sum(history: History, state: StudyState) -> None:
+    for site in sorted(_exposed_sites(history, state).intersection(history.running)):
+        approves = state.approvals.get(site, True)
+        with contextlib.suppress(OperatorError):
+            await set_approval(history.cluster, site, state.study.name, approves=approves, allows_repeat=True)
+            history.counts["an agreement to a repeated sum"] += 1
 
 
 async def _resume(history: History, state: StudyState) -> None:
