@@ -274,7 +274,7 @@ def test_training_fails_without_base_model_and_stops_on_request(pair: Pair) -> N
         pair.train()
     pair.fetch_base()
     assignment = pair.participant.assign(pair.work_order())
-    pair.participant.stop()
+    assignment.cancel("stop")
     assert pair.participant.train(assignment) is None
     assert pair.train() is not None
 

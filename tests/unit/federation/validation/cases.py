@@ -231,6 +231,7 @@ AFTER_SUM_OF_ALL = [*STARTED, model(1), masked(cohort(2, members=ALL)), rollback
 REFUSAL = signed("c", SetApproval("s", SECAGG_STUDY.digest, False))
 AGREEMENT = signed("c", SetApproval("s", SECAGG_STUDY.digest, False, allows_repeat=True))
 SKIPPED = replace(FINAL, updates=0, judged=None)
+OVERDUE = {"s": 600.0}
 
 VALIDATED_STUDY = replace(SECAGG_STUDY, rounds=Rounds(last=9, validation_only=("d",)))
 THREE_TRAIN, TWO_TRAIN = (cohort(study_digest=VALIDATED_STUDY.digest, members=each) for each in (ALL, ALL[1:]))
@@ -651,10 +652,10 @@ CASES = {
     "valid sum abandoned": case(UNVERIFIED, ABANDONED, before=MASKED, unmasked=unmask_result(1)),
     "rollback that the sum's metrics call for": case(VALID, SUM_TO_BEST, before=FOURTH, unmasked=unmask_result(4, BAD)),
     "rollback with invented metrics": case(INVALID, SUM_TO_BEST, before=FOURTH, unmasked=unmask_result(4, GOOD)),
-    "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS, waited_s=600.0),
+    "rollback between sums": case(INVALID, rollback(4, 1, because="x"), before=THREE_SUMS, waited_s=OVERDUE),
     "rollback to the best model without a sum": case(INVALID, SUM_TO_BEST, before=THREE_SUMS),
-    "sum abandoned at the deadline": case(VALID, ABANDONED, before=MASKED, waited_s=600.0),
-    "other base at the deadline": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=600.0),
+    "sum abandoned at the deadline": case(VALID, ABANDONED, before=MASKED, waited_s=OVERDUE),
+    "other base at the deadline": case(INVALID, OTHER_BASE, before=AFTER_ABANDONED_SUM, waited_s=OVERDUE),
     "second sum of the same sites": case(VALID, masked(SAME_SITES), before=AFTER_ABANDONED_SUM, cohort=SAME_SITES),
     "second sum of other sites": case(INVALID, masked(OTHER_SITES), before=AFTER_ABANDONED_SUM, cohort=OTHER_SITES),
     "second sum without a silent site": case(INVALID, masked(WITHOUT_C), before=AFTER_SUM_OF_ALL, cohort=WITHOUT_C),
@@ -666,8 +667,11 @@ CASES = {
     ),
     "sealed study without one site of an earlier sum": sealed_after_sum(INVALID, DIGESTS[1]),
     "sealed study without that site, on another model": sealed_after_sum(VALID, DIGESTS[5]),
-    "final evaluation skipped at the deadline": case(VALID, SKIPPED, before=LAST, waited_s=600.0),
+    "final evaluation skipped at the deadline": case(VALID, SKIPPED, before=LAST, waited_s=OVERDUE),
     "final evaluation skipped before the deadline": case(UNVERIFIED, SKIPPED, before=LAST),
+    "final evaluation skipped at the deadline of another study": case(
+        UNVERIFIED, SKIPPED, before=LAST, waited_s={"other": 600.0}
+    ),
     "sum that hides its encoding": case(
         INVALID, masked(cohort(encoding=2), reports=msgspec.UNSET), before=STARTED, cohort=cohort(encoding=2)
     ),
