@@ -254,10 +254,10 @@ def deadline_warning(node):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("deadline_s", [20.0, 40.0, 50.0])
+@pytest.mark.parametrize("deadline_s", [20.0, 40.0, 48.0])
 @on_virtual_time
 async def test_deadline_warning_names_the_slow_site_and_stays_until_its_link_is_fast(tmp_path, deadline_s):
-    """A round with the slow site needs about 52 s, and is estimated at 45 s. With 20 s it is left out."""
+    """A round with the slow site needs about 49 s, and is estimated at 45 s. With 20 s it is left out."""
     async with slow_cluster(tmp_path, deadline_s=deadline_s) as cluster:
         await cluster.wait_for_round(2)
         slow, observer = sorted(cluster.configs.keys() - {cluster.leader})[:2]

@@ -47,17 +47,16 @@ async def test_stall_names_site_that_never_finishes(tmp_path: Path, privacy: Pri
 
 @pytest.mark.release
 @on_virtual_time
-async def test_passed_over_study_is_reported_and_queued_study_is_not(tmp_path: Path) -> None:
+async def test_failing_study_is_reported_and_the_studies_beside_it_are_not(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=replace(ROUNDS, last=1)) as cluster:
         await cluster.wait_for_round(0)
         failing = toy_study("failing", task=replace(TOY, options={"odd": "raises", "at": [1, 2]}))
         await start(cluster, "node0", replace(failing, rounds=ROUNDS))
         await start(cluster, "node0", replace(toy_study("endless"), rounds=replace(ROUNDS, interval_s=100.0)))
-        await start(cluster, "node0", replace(toy_study("queued"), rounds=ROUNDS))
-        found = await reported_by_all(cluster, "study-stalled")
-        assert {(each.study, tuple(each.waits_for), each.stops) for each in found} == {
-            ("failing", ("node1", "node2"), False)
-        }
+        await start(cluster, "node0", replace(toy_study("short"), rounds=ROUNDS))
+        found = await reported_by_all(cluster, "quorum-missing")
+        assert {(each.study, tuple(each.waits_for)) for each in found} == {("failing", ("node1", "node2"))}
+        assert not problems(cluster, "study-stalled")
 
 
 @pytest.mark.release
