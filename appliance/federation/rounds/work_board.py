@@ -20,7 +20,7 @@ from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.runnable import is_runnable
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
-from appliance.protocol.messages import SitePrograms
+from appliance.protocol.messages import RoundAnnouncement, SitePrograms
 from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.site_work import MAX_REPORTED_STUDIES, SiteWork
 
@@ -120,6 +120,13 @@ class WorkBoard:
             study = round_.plan.study
             round_.begins_at = Monotonic(min(received_at + left_s, round_.created_at + study.interval_s))
             round_.deadline = Monotonic(round_.begins_at + study.rounds.deadline_s)
+
+    def adopt_unresponsive(self, announcement: RoundAnnouncement) -> None:
+        """Record the finished sites that send no masked update, which only the leader can see."""
+        round_ = self.rounds.get(announcement.study)
+        if round_ is not None and round_.round == announcement.round:
+            late = {site for site, absence in announcement.absent.items() if absence == "late"}
+            round_.exchange.unresponsive = late & round_.finished
 
     def observe(self, exchanging: StudyName | None, now: Monotonic) -> list[RoundParticipation]:
         """Run the rounds' clocks, and return the rounds that have just reached their deadline below the quorum.
