@@ -136,16 +136,19 @@ async def test_site_that_loads_slowly_takes_part_in_every_round(tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("exchange", "load_s", "updates"), [("sum", 40, 4), ("sealed", 40, 4), ("sum", 10_000, 3)])
+@pytest.mark.parametrize(("exchange", "load_s", "updates"), [("sum", 40, 4), ("sealed", 40, 4), ("sum", 1000, 3)])
 @on_virtual_time
-async def test_round_after_another_study_waits_for_a_load_up_to_a_limit(tmp_path, exchange, load_s, updates):
+async def test_round_after_another_study_waits_for_a_load_up_to_a_limit(
+    tmp_path, monkeypatch, exchange, load_s, updates
+):
+    monkeypatch.setattr("appliance.federation.rounds.site_jobs.MAX_LOAD_S", 1.0)
     async with consortium(tmp_path) as (cluster, _):
         await start(cluster, "node0", study("model", deadline_s=8.0, interval_s=10.0, privacy=Privacy(exchange)))
         await cluster.until(lambda: states(cluster)["model"].trained_rounds == 1)
-        await start(cluster, "node0", study("other", last=1))
+        await start(cluster, "node0", study("other", last=1, deadline_s=15.0))
         await cluster.until(lambda: is_finished(cluster, "other"))
         cluster["node3"]._services.trainer.load_s = load_s
-        await cluster.until(lambda: states(cluster)["model"].trained_rounds == 2, 2400)
+        await cluster.until(lambda: states(cluster)["model"].trained_rounds == 2, 110)
         assert states(cluster)["model"].lineage.head.updates == updates
         assert len(cluster.invariants.leaders) == 1
         assert not cluster.find_logs("commits no model")

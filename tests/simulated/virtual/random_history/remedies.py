@@ -95,7 +95,8 @@ def _explanation(cluster: Cluster, study: StudyName, problems: list[ProblemView]
     """
     awaited = _awaited_sites(cluster, study)
     for problem in problems:
-        is_blocking = problem.stops or re.search("study (stop|approve|resume)", f"{problem.todo} {problem.command}")
+        has_command = re.search("study (stop|approve|resume)", f"{problem.todo} {problem.command}")
+        is_blocking = problem.stops or has_command or problem.kind == "study-stalled"
         has_cause = problem.kind != "study-stalled" or problem.waits_for or cluster.find_logs("rejected our update")
         if problem.study == study and is_blocking and has_cause and awaited <= set(problem.waits_for):
             return problem
