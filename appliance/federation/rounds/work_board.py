@@ -43,6 +43,8 @@ class WorkBoard:
         self.reports: dict[NodeName, SiteWork] = {}
         self.programs: dict[NodeName, SitePrograms] = {}
         self._states: dict[StudyName, StudyState] = {}
+        self._suspended: list[StudyState] = []
+        """The open studies that may have trained, but now lack an approval or an agreement."""
         self._observed_at = now
 
     @property
@@ -65,6 +67,8 @@ class WorkBoard:
             name: self._follow_study(state, studies.build_plan(state), now) for name, state in states.items()
         }
         self._states = states
+        begun = [state for state in studies.unfinished() if state.state == "open" and _may_have_trained(state)]
+        self._suspended = [state for state in begun if state.study.name not in states]
         for round_ in self.rounds.values():
             others = [state.study for state in studies.unfinished() if state.study.name != round_.study]
             round_.max_queued_s = max(round_.max_queued_s, sum(map(max_occupation_s, others)))
@@ -169,23 +173,46 @@ class WorkBoard:
             round_.postpone(round_.deadline + elapsed_s)
 
     def _find_conflicts(self) -> None:
-        if len(self._states) < 2:
-            self.conflicts = {}
+        self.conflicts = {}
+        states = [*self._states.values(), *self._suspended]
+        if len(states) < 2:
             return
 
-        sites = self.membership.sites
+        # A site whose programs are unknown may have a budget, but spends none of it while it is offline.
+        programs = dict.fromkeys(self.membership.offline_members(), SitePrograms())
+        programs.update(self.programs)
         demands = []
-        for state in self._states.values():
-            demands.append(find_demands(state, self._task_traits(state.study.task), sites, self.programs))
-        conflicts = find_conflicts(demands, self._holds_sites)
-        self.conflicts = {name: each for name, each in conflicts.items() if self.rounds[name].plan.masked_sum is None}
+        for state in states:
+            demands.append(find_demands(state, self._task_traits(state.study.task), self.membership.sites, programs))
+
+        for name, conflict in find_conflicts(demands, self._holds_sites).items():
+            if name in self.rounds and self.rounds[name].plan.masked_sum is None:
+                self.conflicts[name] = conflict
 
     def _holds_sites(self, demands: Demands) -> bool:
-        round_ = self.rounds[demands.state.study.name]
-        has_trained = demands.state.trained_rounds > 0 or (round_.plan.kind == TRAINING_ROUND and bool(round_.finished))
-        if demands.has_state_in_memory and has_trained:
+        """Return whether a study can advance, or would lose its state or its budget to a study that overtook it."""
+        state = demands.state
+        round_ = self.rounds.get(state.study.name)
+        if round_ is None:
+            return demands.has_state_in_memory or bool(demands.budget_sites)
+        if not self.is_blocked(round_):
             return True
-        return not self.is_blocked(round_)
+
+        if not state.trained_rounds and not self._has_begun_training(round_):
+            return False
+        if demands.has_state_in_memory:
+            return True
+
+        # Without a budget left, a private script is about to be stopped, and any other study waits for its operators.
+        is_spent = "privacy" in round_.absent.values() and not state.study.is_private_script
+        return bool(demands.budget_sites) and not is_spent
+
+    def _has_begun_training(self, round_: RoundParticipation) -> bool:
+        """Return whether a site is training for a round, or has finished it."""
+        if round_.plan.kind != TRAINING_ROUND:
+            return False
+        reports = (self.reports[site] for site in self.membership.available(round_) if site in self.reports)
+        return bool(round_.finished) or any(report.training == round_.study for report in reports)
 
     def is_blocked(self, round_: RoundParticipation) -> bool:
         """Return whether a round can't close, because sites are missing for another reason than their hours."""
@@ -204,6 +231,12 @@ class WorkBoard:
             return True
         others = (other for other in self.active if other is not round_)
         return all(self.is_blocked(other) for other in others)
+
+
+def _may_have_trained(state: StudyState) -> bool:
+    if state.lineage.head is None:
+        return False
+    return state.trained_rounds > 0 or state.next_round_kind == TRAINING_ROUND
 
 
 def _find_beginning(plan: RoundPlan, previous: RoundParticipation | None, now: Monotonic) -> Monotonic:

@@ -135,7 +135,7 @@ class WorkReporter:
 
         job = self._scheduler.find_job(round_.study)
         if job is None:
-            return replace(work, state="queued") if self._waits_for_other_study(round_) else work
+            return self._describe_wait(work, round_)
         if job.plan.head != plan.head:
             return work  # it is being stopped
         if job.is_loading:
@@ -143,6 +143,16 @@ class WorkReporter:
         if job.is_advancing(now) and now >= job.started_at + MIN_ADVANCING_S:
             work = replace(work, is_advancing=True, percent=job.percent)
         return work
+
+    def _describe_wait(self, work: StudyWork, round_: RoundParticipation) -> StudyWork:
+        """Fill in the state of work that has no job yet. No round waits for a retry behind another study's work."""
+        if not self._waits_for_other_study(round_):
+            return work
+
+        history = self._scheduler.histories[round_.study]
+        if history.retry.attempts:
+            return replace(work, absence=history.failure)
+        return replace(work, state="queued")
 
     def _waits_for_other_study(self, round_: RoundParticipation) -> bool:
         scheduler = self._scheduler

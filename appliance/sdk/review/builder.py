@@ -140,9 +140,8 @@ def _describe_delay(study: Study) -> str:
     if rounds.longest_wait_s >= _HOUR_S:
         bound = f"{rounds.longest_wait_s / _HOUR_S:.1f} hours"
     return (
-        f"In each round, a slow or lying site can hold up all of the cluster's studies for {bound}. "
-        "Any member can end that wait with study end-wait, unless the round needs that site. Then only the study's "
-        "sites can, with study pause."
+        f"In each round, a slow or lying site can hold up this study, and others at that site, for {bound}. "
+        "Any member can end that wait with study end-wait, unless the round needs that site."
     )
 
 

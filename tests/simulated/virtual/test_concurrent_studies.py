@@ -13,7 +13,7 @@ from appliance.protocol.settings import Data, Delivery, Privacy, TaskSettings, T
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.operators import set_approval, start, submit_request, toy_study
 from tests.simulated.virtual.site_faults import hang_training, slow_down_training
 from tests.simulated.virtual.table_studies import is_finished
 from tests.simulated.virtual.test_studies import lineage, wait_until_finished
@@ -343,3 +343,65 @@ async def test_round_after_the_interval_of_another_study_is_not_overdue(tmp_path
         assert [node.status().overdue_s for node in cluster.up.values()] == [0, 0, 0]
         await cluster.run(10)
         assert cluster["node0"].status().term == term
+
+
+@on_virtual_time
+async def test_own_loop_keeps_its_sites_while_it_lacks_an_approval(tmp_path):
+    async with running(tmp_path, nodes=3) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("loop", 3, MOMENTUM, quorum=3, interval_s=3.0), rounds=1)
+        await start(cluster, "node0", summed("other", 1))
+        await set_approval(cluster, "node2", "loop", approves=False)
+        await cluster.run(5)
+        assert view(cluster, "node0", "other").behind == ["loop"]
+
+        await set_approval(cluster, "node2", "loop", approves=True)
+        await wait_until_finished(cluster, "loop", "other")
+        assert cluster["node1"]._services.trainer.loads.count("loop") == 1
+
+
+@on_virtual_time
+async def test_own_loop_keeps_its_sites_through_an_outage_in_its_first_round(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        down, site, _ = sorted(cluster.up.keys() - {cluster.leader})
+        for name in cluster.up:
+            slow_down_training(cluster, name, 10, study="loop")
+        await begin(cluster, summed("loop", 2, MOMENTUM, quorum=4, grace_s=0.0), rounds=0)
+        await cluster.run(2)
+        await start(cluster, site, summed("other", 1))
+
+        cluster.kill(down)
+        await cluster.run(15)
+        assert cluster[site]._services.trainer.loads[-1] == "loop"
+
+
+@on_virtual_time
+async def test_private_study_keeps_its_budget_through_an_outage(tmp_path):
+    async with running(tmp_path, nodes=4, start=False) as cluster:
+        for name, config in cluster.configs.items():
+            cluster.configure([name], data={**config.data, "other": Data("digits", epsilon=10.0)})
+        cluster.start()
+        await without_first_study(cluster)
+        privacy = Privacy("sum", trusted_sites=True, epsilon=3.0)
+        task = replace(TOY, options={"more": 200})
+        await begin(cluster, replace(summed("a", 8, task, quorum=4, grace_s=0.0), privacy=privacy))
+        await start(cluster, "node0", replace(summed("b", 1, task), privacy=privacy))
+
+        cluster.kill(min(cluster.up.keys() - {cluster.leader}))
+        await cluster.run(10)
+        assert not lineage(cluster, "b")
+
+
+@on_virtual_time
+async def test_round_does_not_wait_for_a_retry_behind_another_study(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        slow_down_training(cluster, "node3", 1000, study="slow")
+        failing = replace(TOY, options={"odd": "raises", "at": [3]})
+        await begin(cluster, summed("a", None, failing, interval_s=6.0), rounds=1)
+        await start(cluster, "node2", summed("slow", 1, sites=("node2", "node3"), max_training_s=1e4))
+
+        trained = len(lineage(cluster, "a"))
+        await cluster.until(lambda: len(lineage(cluster, "a")) >= trained + 4, within_s=30)
+        assert cluster["node3"]._core.scheduler.training.study == "slow"
