@@ -104,9 +104,15 @@ def _describe_own_progress(status: Status) -> str:
     if status.stalled_s is not None:
         place = "" if status.steps is None else f", since step {status.steps.done:,}"
         return f"This site's program has not advanced for {format_duration(status.stalled_s)}{place}."
-    if steps := format_steps(status):
-        return f"This site is at {steps}."
-    return ""
+
+    steps = format_steps(status)
+    if not steps:
+        return ""
+    own = status.nodes.get(status.node)
+    unfinished = [study for study in status.studies if study.state != "finished"]
+    if own is not None and own.training and len(unfinished) > 1:
+        return f"This site is at {steps}, in {own.training}."
+    return f"This site is at {steps}."
 
 
 def with_proposals(status: Status, proposals: Sequence[StudyView]) -> Status:
