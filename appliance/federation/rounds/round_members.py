@@ -193,10 +193,8 @@ class RoundMembers:
 
     def still_training(self, round_: RoundParticipation) -> frozenset[NodeName]:
         """Return the awaited nodes that have not finished their updates, or can't deliver them until they return."""
-        awaited = self.awaited_sites(round_)
-        unfinished = awaited - round_.finished
-        returning = awaited & self.returning_sites(round_)
-        return unfinished | returning
+        ready = round_.finished & self.available(round_)
+        return self.awaited_sites(round_) - ready
 
     def advancing_sites(self, round_: RoundParticipation) -> dict[NodeName, int | None]:
         """Return the unfinished sites whose work advances, with their progress in percent.

@@ -101,8 +101,9 @@ async def test_killing_the_leader_at_any_entry_changes_no_digit(tmp_path, commit
         apply = core._apply_entry
 
         def apply_then_die(entry, now):
+            before = core.studies.next_round, core.studies.masked_sum
             actions = apply(entry, now)
-            if core.studies.latest == "stats" and core.advanced_at == now:
+            if (core.studies.next_round, core.studies.masked_sum) != before:
                 seen.append(entry)
                 if len(seen) == committed:
                     cluster.loop.call_soon(cluster.kill, leader, context=contextvars.Context())
@@ -151,14 +152,13 @@ async def test_analysis_waits_for_every_site_while_training_goes_on(tmp_path):
 @on_virtual_time
 async def test_changed_table_is_refused_and_every_member_learns_the_site(tmp_path):
     async with with_tables(tmp_path, rounds=Rounds(interval_s=10.0)) as cluster:
-        study = analysis(rounds=SLOW)
-        await start(cluster, "node1", study)
+        await start(cluster, "node1", analysis(rounds=SLOW))
         await cluster.until(lambda: sums(cluster) == 1)
         write_rows(cluster, "node2", ROWS["node2"][1:])
         cluster["node2"]._services.trainer.restart()
-        await cluster.until(lambda: cluster.lineage[-1].study == "toy")
+        boards = [node._core.board for node in cluster.up.values()]
+        await cluster.until(lambda: all(board.rounds["stats"].absent == {"node2": "task"} for board in boards))
         assert sums(cluster) == 1
-        assert all(node._core.analysis_absences[study.digest] == {"node2": "task"} for node in cluster.up.values())
         write_rows(cluster, "node2", ROWS["node2"])
         await assert_exact(cluster)
 
@@ -232,7 +232,7 @@ async def test_error_of_the_analysis_ends_the_study(tmp_path):
     async with with_tables(tmp_path) as cluster:
         await start(cluster, "node1", analysis(options={"min_rows": 1000}))
         await assert_fails(cluster, "too few rows")
-        assert sums(cluster) == 1
+        assert sums(cluster) == 2  # the comparison with earlier studies, and the count
 
 
 @pytest.mark.release

@@ -56,14 +56,17 @@ async def test_all_sites_evaluate_finished_model(tmp_path: Path, exchange: Excha
         assert_evaluated(cluster, {})
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("sum")
 @both_exchanges
 @on_virtual_time
 async def test_evaluation_waits_for_crashed_leader_to_return(tmp_path: Path, exchange: Exchange) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
         await wait_until_finished(cluster, "toy")
+        for node in cluster.up.values():
+            node._services.trainer.load_s = 2.0  # node1 has the study loaded, and finishes first
         await start(cluster, "node1", evaluation_study(exchange))
-        await cluster.until(lambda: is_round_announced(cluster))
+        await cluster.until(lambda: all(node._core.studies.latest == "judged" for node in cluster.up.values()))
+        await cluster.run(0.5)
         leader = await cluster.wait_for_leader()
         cluster.kill(leader)
         await cluster.run(DEADLINE_S / 3)
@@ -110,9 +113,3 @@ async def test_evaluation_waits_for_undecided_site_but_not_for_refusing_site(tmp
         await wait_until_finished(cluster, "judged")
         assert cluster.loop.time() - started_at < DEADLINE_S / 2
         assert_evaluated(cluster, {"node3": "approval"}, " at 4 of 5 sites, not at node3 (it has refused the study)")
-
-
-def is_round_announced(cluster: Cluster) -> bool:
-    """Return whether any node has received the announcement of the evaluation round."""
-    announcements = [node._core.participant.round_announcement for node in cluster.up.values()]
-    return any(announcement is not None and announcement.study == "judged" for announcement in announcements)

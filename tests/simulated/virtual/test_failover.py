@@ -201,18 +201,18 @@ async def test_returning_node_fetches_last_model_proposed_by_crashed_leader(tmp_
 @on_virtual_time
 async def test_followers_settle_after_slow_round_while_one_node_is_down(tmp_path: Path) -> None:
     """They stop honouring the leader's lease, and can't elect another leader without its vote."""
-    seconds = [0.5]
     rounds, privacy = Rounds(interval_s=0.0, deadline_s=5.0), Privacy(exchange="sum")
     async with running(
-        tmp_path, nodes=4, rounds=rounds, privacy=privacy, training_s=lambda *_: seconds[0], consensus=Consensus()
+        tmp_path, nodes=4, rounds=rounds, privacy=privacy, training_s=lambda *_: 2.0, consensus=Consensus()
     ) as cluster:
         await cluster.wait_for_round(2)
         leader = await cluster.wait_for_leader()
         cluster.kill(next(name for name in cluster.configs if name != leader))
         await cluster.run_rounds(1)
-        seconds[0] = 14.0
+        membership = cluster[leader]._core.membership
+        membership.is_due = lambda _: False
         await cluster.until(lambda: bool(cluster.find_logs("no round has completed under")), within_s=30)
-        seconds[0] = 2.0
+        del membership.is_due
         await cluster.run(10)
         lines, models = len(cluster.find_logs("leads term")), len(cluster.lineage)
         await cluster.run(20)

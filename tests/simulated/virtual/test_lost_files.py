@@ -20,6 +20,8 @@ async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damag
     async with running(tmp_path) as cluster:
         await cluster.wait_for_round(1)
         name = next(name for name in cluster.configs if name != cluster.leader)
+        cluster.observer.training_s = lambda _, site: 0.2 if site == name else 3.0
+        await cluster.run_rounds(1)
         await cluster.until(lambda: cluster[name]._core.participant.updates.by_study)
         round_ = cluster.lineage[-1].round + 1
         pending = cluster.processes[name].config.state / "update" / "update"

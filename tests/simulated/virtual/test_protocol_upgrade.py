@@ -242,7 +242,7 @@ def is_in(phase, core):
     aggregator = core.aggregator
     has_sum = core.studies.masked_sum is not None
     return {
-        "training": aggregator.phase is AggregatorPhase.COLLECTING and aggregator.cohort is None,
+        "training": core.scheduler.training is not None,
         "masking": aggregator.cohort is not None,
         "replicating the sum": aggregator.phase is AggregatorPhase.REPLICATING and not has_sum,
         "unmasking": aggregator.phase is AggregatorPhase.UNMASKING,

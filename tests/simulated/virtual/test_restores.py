@@ -4,6 +4,7 @@ import pytest
 
 from appliance.federation.rounds.round_members import RoundMembers
 from appliance.federation.secagg import participant_handler as secagg_participant
+from appliance.federation.secagg.aggregator import SecAggCollector
 from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from tests.simulated.virtual import test_analyses as analyses
@@ -154,6 +155,8 @@ async def test_quorum_of_all_sites_keeps_a_leader_from_omitting_one(tmp_path, mo
         site, backup = await lose_follower(cluster)
         ignore_demoted_members(cluster, cluster.leader, monkeypatch)
         monkeypatch.setattr(RoundMembers, "can_close_with", lambda _self, _round, sites: len(sites) >= 3)
+        monkeypatch.setattr("appliance.federation.rounds.work_board.is_runnable", lambda *_: True)
+        monkeypatch.setattr(SecAggCollector, "_possible_cohort", lambda _self, round_: tuple(sorted(round_.finished)))
         if is_restored:
             await demote(cluster, site, backup, learner_s=100)
         await cluster.run(25)

@@ -59,21 +59,21 @@ async def test_lagging_node_fetches_no_model_that_it_would_not_retain(tmp_path: 
 
 @pytest.mark.release
 @on_virtual_time
-async def test_late_update_is_rejected_and_node_continues(tmp_path: Path) -> None:
-    """Training ends just before the deadline, so the update is sent at about the time that the round closes."""
+async def test_update_that_is_finished_during_the_exchange_is_not_sent_and_node_continues(tmp_path: Path) -> None:
+    """It would travel alone, and so reveal its sender."""
 
     def training_s(random: Random, name: NodeName) -> float:
-        return random.uniform(7.8, 8.0) if name == SLOW else short_training_s(random, name)
+        return random.uniform(4.2, 4.4) if name == SLOW else short_training_s(random, name)
 
     rounds, delivery = Rounds(deadline_s=8.0, interval_s=0), Delivery(window_s=0.3)
     async with running(tmp_path, nodes=3, training_s=training_s, rounds=rounds, delivery=delivery) as cluster:
-        cluster.network.delay_s = 0.02, 0.03  # so that the commit takes long enough for an update to arrive
-        await cluster.until(lambda: cluster.find_logs("rejected our update", SLOW), within_s=300)
-        assert cluster.find_logs("late: round ", SLOW)
+        cluster.network.delay_s = 0.02, 0.03  # so that the exchange is still open when the training ends
+        await cluster.until(lambda: cluster[SLOW]._core.participant.updates.by_study if SLOW in cluster.up else None)
         runs_before = len(cluster.observer.trained)
         await cluster.run(40)
         trained = {round_ for name, round_, _ in cluster.observer.trained[runs_before:] if name == SLOW}
         assert len(trained) >= 4, "it did not train in the following rounds"
+        assert not cluster.find_logs("rejected our update")
 
 
 @pytest.mark.release
