@@ -46,8 +46,12 @@ class ChargedFailures:
         """Forget the failures of an earlier start, and those on other data, which may have been corrected since."""
         self._empty_record = _Record(started_at=started_at, revision=revision)
         record = self._read(study)
-        if record.started_at != started_at or record.revision != revision:
+        # The script that has created the initial model began before the study had its start time.
+        is_same_start = record.started_at in (0.0, started_at)
+        if not is_same_start or record.revision != revision:
             remove(self._path(study))
+        elif record.started_at != started_at:
+            self._write(study, replace(record, started_at=started_at))
 
     def limit(self, study: Digest, begin: Begin) -> Begin:
         """Return the ledger for one start of a script. It refuses to train after ``MAX_FAILURES``."""
@@ -74,7 +78,9 @@ class ChargedFailures:
             return
 
         record = self._read(study)
-        record = replace(record, failures=(*record.failures, failure))
+        self._write(study, replace(record, failures=(*record.failures, failure)))
+
+    def _write(self, study: Digest, record: _Record) -> None:
         prepare_directory(self._directory)
         write_checksummed(self._path(study), _MAGIC, msgspec.msgpack.encode(record))
 

@@ -236,14 +236,14 @@ def test_child_with_another_file_under_the_descriptor_has_no_ledger(tmp_path, mo
 def test_script_that_keeps_failing_is_charged_again_only_on_changed_data(tmp_path):
     request = BeginRequest(kind="train", round=1, recorded_studies=())
 
-    def attempt(revision):
+    def attempt(revision, started_at=1.0):
         failures = ChargedFailures(tmp_path)  # each attempt has a new task process
-        failures.on_data("study", 1.0, revision)
+        failures.on_data("study", started_at, revision)
         begin = failures.limit("study", lambda *_: Grant(rows=9, steps=1, rate=1.0, noise=1.0, epsilon=1.0))
         begin(request, 9, "row")
         failures.add("study", "a column is missing")
 
-    attempt(0)
+    attempt(0, started_at=0.0)  # the script that has created the initial model
     attempt(0)
     with pytest.raises(OperatorError, match="not tried again"):
         attempt(0)
