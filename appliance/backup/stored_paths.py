@@ -108,9 +108,7 @@ STORED_PATHS = (
     _machine_state("state/lost+found", "the file system's own directory"),
     StoredPath("trainer/privacy", "the privacy ledgers", Merge()),
     StoredPath("trainer/analyses/*.json", "the rows of an analysis", Keep(rows_record_version)),
-    StoredPath(
-        "trainer/analyses/sketches/*/*", "an analysis's sketches, their key, and what was compared", Keep()
-    ),
+    StoredPath("trainer/analyses/sketches/*/*", "an analysis's sketches, their key, and what was compared", Keep()),
     StoredPath("trainer/analyses/sent-results/*", "the rows behind each sent result", Merge(merge_sent_results)),
     StoredPath("trainer/analyses/variants/*/*", "a variant that has run, or its original's data", Keep()),
     StoredPath(

@@ -103,6 +103,13 @@ class WorkBoard:
                 messages.append(LogMessage(level="warning", text=f"{text} ended the wait"))
         return messages
 
+    def end_intervals(self, now: Monotonic) -> None:
+        """Let every round begin now. A new leader does this, so that a failover is followed by a model at once."""
+        for round_ in self.rounds.values():
+            if round_.begins_at > now:
+                round_.begins_at = now
+                round_.deadline = Monotonic(now + round_.plan.study.rounds.deadline_s)
+
     def intervals_left_s(self, now: Monotonic) -> dict[StudyName, float]:
         """Return ``LeaderState.begins_in_s``."""
         waiting = [round_ for round_ in self.active if round_.begins_at > now]

@@ -405,3 +405,13 @@ async def test_round_does_not_wait_for_a_retry_behind_another_study(tmp_path):
         trained = len(lineage(cluster, "a"))
         await cluster.until(lambda: len(lineage(cluster, "a")) >= trained + 4, within_s=30)
         assert cluster["node3"]._core.scheduler.training.study == "slow"
+
+
+@on_virtual_time
+async def test_new_leader_does_not_wait_for_the_interval(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("paced", None, interval_s=1000.0, grace_s=0.0))
+        trained = len(lineage(cluster, "paced"))
+        cluster.kill(cluster.leader)
+        await cluster.until(lambda: len(lineage(cluster, "paced")) > trained, within_s=10)
