@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from msgspec import UNSET
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.ids import Monotonic, StudyName
+from appliance.common.ids import Monotonic, StudyName, Version
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import Interruption
 from appliance.federation.rounds.participant_state import FAILURE_RETRY_S
@@ -19,6 +19,9 @@ STAY_TO_LOAD_RATIO = 5
 """After it has changed to a study, a site stays with it for this multiple of the time that loading has taken."""
 MAX_LOAD_S = 300.0
 """Longer loading extends the stay no further, because a site may hang or lie."""
+RETRY_ROUNDS_FACTOR = 4
+MAX_RETRY_EXPONENT = 3
+"""After each further failure in a row, a busy site is awaited again 1, 4, 16 and then 64 rounds later."""
 STALL_DEADLINES = 2
 """A job that has not advanced for this many deadlines gives way to another study's work."""
 
@@ -80,14 +83,26 @@ class JobHistory:
     Attributes:
         retry: the backoff for retrying a failed job.
         failure: what other members learn of the latest failure.
+        failed_version: the version of the base model at the latest failure.
         stalls: how often a job has given way because it did not advance. Each time doubles the limit for the next.
         deferred_until: the time until which other studies come first after that.
     """
 
     retry: Backoff = field(default_factory=lambda: Backoff(initial_s=FAILURE_RETRY_S, max_s=60.0))
     failure: Absence = "task"
+    failed_version: Version = 0
     stalls: int = 0
     deferred_until: float = -math.inf
+
+    def is_awaited(self, version: Version) -> bool:
+        """Return whether the round on this version should wait for a retry, which follows another study's work.
+
+        Without such a wait, short rounds would always close before the site is free.
+        """
+        if not self.retry.attempts:
+            return True
+        skipped_rounds: int = RETRY_ROUNDS_FACTOR ** min(self.retry.attempts - 1, MAX_RETRY_EXPONENT)
+        return version >= self.failed_version + skipped_rounds
 
     def has_stalled(self, job: Job, now: Monotonic) -> bool:
         """Return whether a job has not advanced for so long that it must give way."""

@@ -181,6 +181,8 @@ class SiteScheduler:
         else:
             history.failure = absence
             history.retry.record_attempt(now)
+            if job is not None and job.plan.head is not None:
+                history.failed_version = job.plan.head.version
 
     def on_stopped(self, study: StudyName, now: Monotonic) -> None:
         """Free the slot of a study's job."""

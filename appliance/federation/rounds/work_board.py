@@ -210,9 +210,17 @@ class WorkBoard:
         if demands.has_state_in_memory:
             return True
 
-        # Without a budget left, a private script is about to be stopped, and any other study waits for its operators.
-        is_spent = "privacy" in round_.absent.values() and not state.study.is_private_script
-        return bool(demands.budget_sites) and not is_spent
+        # Without a budget left, a trained private script is about to be stopped. Any other study needs its operators.
+        ends_by_itself = state.study.is_private_script and state.trained_rounds > 0
+        return bool(demands.budget_sites) and (ends_by_itself or not self._lacks_budget(round_))
+
+    def _lacks_budget(self, round_: RoundParticipation) -> bool:
+        """Return whether a round needs a site whose privacy budget is spent."""
+        spent = {site for site, absence in round_.absent.items() if absence == "privacy"}
+        if not spent:
+            return False
+        others = self.membership.recorded_sites(round_.plan) - spent
+        return not self.membership.can_close_with(round_, others)
 
     def _has_begun_training(self, round_: RoundParticipation) -> bool:
         """Return whether a site is training for a round, or has finished it."""

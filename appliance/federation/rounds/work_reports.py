@@ -145,12 +145,13 @@ class WorkReporter:
         return work
 
     def _describe_wait(self, work: StudyWork, round_: RoundParticipation) -> StudyWork:
-        """Fill in the state of work that has no job yet. No round waits for a retry behind another study's work."""
+        """Fill in the state of work that has no job yet."""
         if not self._waits_for_other_study(round_):
             return work
 
         history = self._scheduler.histories[round_.study]
-        if history.retry.attempts:
+        head = round_.plan.head
+        if head is not None and not history.is_awaited(head.version):
             return replace(work, absence=history.failure)
         return replace(work, state="queued")
 

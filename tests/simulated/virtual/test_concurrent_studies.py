@@ -394,17 +394,36 @@ async def test_private_study_keeps_its_budget_through_an_outage(tmp_path):
 
 
 @on_virtual_time
-async def test_round_does_not_wait_for_a_retry_behind_another_study(tmp_path):
+async def test_rounds_do_not_wait_for_a_site_that_keeps_failing_behind_another_study(tmp_path):
     async with running(tmp_path, nodes=4) as cluster:
         await without_first_study(cluster)
         slow_down_training(cluster, "node3", 1000, study="slow")
         failing = replace(TOY, options={"odd": "raises", "at": [3]})
         await begin(cluster, summed("a", None, failing, interval_s=6.0), rounds=1)
+        await cluster.until(lambda: cluster["node3"]._core.scheduler.histories["a"].retry.attempts == 3)
         await start(cluster, "node2", summed("slow", 1, sites=("node2", "node3"), max_training_s=1e4))
 
         trained = len(lineage(cluster, "a"))
         await cluster.until(lambda: len(lineage(cluster, "a")) >= trained + 4, within_s=30)
         assert cluster["node3"]._core.scheduler.training.study == "slow"
+
+
+@on_virtual_time
+async def test_site_that_has_failed_once_returns_although_it_trains_another_study(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        slow_down_training(cluster, "node3", 8, study="slow")
+        await begin(cluster, summed("a", None, interval_s=20.0), rounds=1)
+        trainer = cluster["node3"]._services.trainer
+
+        def fail_once(*_):
+            trainer.change_result = lambda _, result: result
+            raise OperatorError("out of memory")
+
+        trainer.change_result = fail_once
+        await cluster.until(lambda: lineage(cluster, "a")[-1].absent)
+        await start(cluster, "node2", summed("slow", None, sites=("node2", "node3")))
+        await cluster.until(lambda: lineage(cluster, "a")[-1].updates == 4, within_s=35)
 
 
 @on_virtual_time
