@@ -19,7 +19,8 @@ from appliance.local.cluster_checks import (
 )
 from appliance.node.status.history import RoleChange
 from appliance.sdk.views.models import LineageEntry, ModelView
-from appliance.sdk.views.status import Status, UpdateView
+from appliance.sdk.views.status import NodeView, Status, UpdateView
+from appliance.sdk.views.studies import StudyView
 from tests.unit.node.api.entries import entry
 from tests.unit.node.api.fake import DIGEST, STATUS
 
@@ -38,12 +39,14 @@ class Node:
     models: list[LineageEntry] = field(default_factory=list)
     elections: list[RoleChange] = field(default_factory=list)
     update: UpdateView | None = STATUS.update
-    progress: float | None = STATUS.progress
+    training: str | None = None
+    studies: list[StudyView] = field(default_factory=list)
 
     def status(self) -> Status | None:
         peers: dict[str, Any] = {peer: "down" if peer in self.down else "up" for peer in PEERS - {self.name}}
         model = None if self.version is None else ModelView(self.version, DIGEST, 0.9, 0.1)
-        training = {"update": self.update, "progress": self.progress}
+        nodes = {**STATUS.nodes, self.name: NodeView(training=self.training)}
+        training = {"update": self.update, "nodes": nodes, "studies": self.studies}
         status = msgspec.structs.replace(
             STATUS, node=self.name, leader=self.leader, peers=peers, model=model, **training
         )

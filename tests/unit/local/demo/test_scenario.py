@@ -13,6 +13,7 @@ from appliance.local.cluster import LocalCluster
 from appliance.local.demo import scenario
 from appliance.local.demo.scenario import DemoScenario
 from appliance.sdk.views.status import Status, UpdateView
+from appliance.sdk.views.studies import StudyView
 from tests.unit.local.test_cluster_checks import Node, cluster
 from tests.unit.node.api.entries import entry
 from tests.unit.node.api.fake import STATUS
@@ -78,13 +79,15 @@ def test_check_lineages_accepts_prefix_and_rejects_fork() -> None:
 
 
 def test_poll_fails_when_node_retrains_for_same_round() -> None:
-    node = Node("node1")
+    study = StudyView("digits", "training", "is training", STATUS.round - 1, None, None, None, {})
+    update = UpdateView(STATUS.round - 1, 100, 0.9, 0.1, study="digits")
+    node = Node("node1", update=update, training="digits", studies=[study])
     with closing(DemoScenario(cluster(node), ROUNDS, NullDisplay())) as demo:
         demo.poll()
-        node.update = UpdateView(STATUS.round, 100, 0.9, 0.1)
-        node.progress = None
+        node.update = msgspec.structs.replace(update, round=STATUS.round)
+        node.training = None
         demo.poll()
-        node.progress = 0.4
+        node.training = "digits"
         with pytest.raises(OperatorError, match=r"node1 .*retraining"):
             demo.poll()
 
