@@ -1,6 +1,8 @@
 """The ledger of a private script on real nodes. The script speaks the loop's protocol itself, and so needs no torch."""
 
 import contextlib
+import os
+import signal
 
 import pytest
 from msgspec.structs import replace
@@ -53,7 +55,7 @@ def charged_rounds(cluster):
     return [entry.spent.rounds for ledger in ledgers for entry in read_entries(ledger).values()]
 
 
-def test_study_whose_sites_all_lose_their_last_round_to_a_pause_ends_with_its_model(cluster):
+def test_study_whose_sites_all_lose_their_last_round_to_a_crash_ends_with_its_model(cluster):
     (cluster.work_dir / "train.py").write_text(SCRIPT)
     cluster.run("study", "new", "dp", "train.py", "--epsilon", "1", "--batch-size", "250", "--rounds", "2")
     report = cluster.run("check", "dp.toml")
@@ -64,10 +66,14 @@ def test_study_whose_sites_all_lose_their_last_round_to_a_pause_ends_with_its_mo
     cluster.run("study", "start", "dp.toml")
     until(lambda: charged_rounds(cluster) == [2, 2, 2], "the last round is charged", within_s=180)
 
-    cluster.run("study", "pause", "dp")
-    until(lambda: all(cluster.view("dp", node).state == "paused" for node in cluster.nodes), "the pause")
-    cluster.run("study", "resume", "dp")
-    until(lambda: "has spent its privacy budget" in " ".join(cluster.invoke("status").stdout.split()), "the status")
+    for pid in cluster.processes("train.py"):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+    def read_status():
+        return " ".join(cluster.invoke("status").stdout.split())
+
+    until(lambda: "has spent its privacy budget" in read_status(), "the status", within_s=120)
 
     cluster.wait_state("dp", "finished", within_s=90)
     assert "privacy budget is spent" in cluster.run("study", "wait", "dp")
