@@ -10,7 +10,7 @@ from appliance.federation.rounds.participation import RoundParticipation
 from appliance.federation.studies.round_plan import RoundPlan
 
 APPROVAL_WAIT_S = 3.0
-"""The time for which a study's first sum waits for the approvals beyond its quorum."""
+"""The time for which a study's first round waits for the approvals beyond its quorum."""
 
 
 class RoundMembers:
@@ -252,13 +252,13 @@ class RoundMembers:
         return not self.still_training(round_) and not self._awaits_approvals(round_)
 
     def _awaits_approvals(self, round_: RoundParticipation) -> bool:
-        """Return whether a study's first sum waits for automatic approvals, which may still be on their way.
+        """Return whether a study's first round waits for automatic approvals, which may still be on their way.
 
-        If it lacked one site by chance, the next study would need that site's agreement.
+        If a sum lacked one site by chance, the next study would need that site's agreement.
         """
         plan = round_.plan
-        is_first_sum = plan.uses_secagg and plan.head is not None and plan.head.version == 0
-        if not is_first_sum or plan.study.privacy.sites:
+        is_first_round = plan.head is not None and plan.head.version == 0
+        if not is_first_round or plan.study.privacy.sites:
             return False
         return self.now < round_.begins_at + APPROVAL_WAIT_S and "approval" in self.unable_sites(round_).values()
 

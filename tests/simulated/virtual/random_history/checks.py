@@ -140,6 +140,7 @@ def check_participation(history: History) -> None:
     """Check that no round has closed without a site that was only briefly away."""
     for model in history.cluster.lineage:
         excused = {site for site, first, last in history.excused if first <= model.round <= last}
+        excused |= history.lost_work[model.study]  # it has refused the study
         missed = {site for site, reason in model.absent.items() if reason in (*OFFLINE_REASONS, "late", "trainer")}
         if model.updates:
             assert missed <= excused, f"round {model.round} lacks {model.absent}"

@@ -6,6 +6,7 @@ from appliance.common.ids import Monotonic
 from appliance.federation.rounds import actions as do
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
+from appliance.federation.rounds.round_members import APPROVAL_WAIT_S
 from appliance.federation.sealed import actions as sealed
 from appliance.node.status.participant_waits import participant_wait
 from appliance.protocol.messages import LeaderKeyAnnouncement, RoundAnnouncement, SealingParameters
@@ -106,7 +107,8 @@ def test_site_that_refused_study_can_still_aggregate() -> None:
     core = _core(REFUSED)
     lead(core, 2)
     core.aggregator.on_key_ready(2, bytes(32), bytes(256), START)
-    assert opened_rounds(finish_training(core)) == [(1, INITIAL_MODEL.digest)]
+    assert opened_rounds(finish_training(core)) == [], "the first round waits for approvals that are on their way"
+    assert opened_rounds(core.tick(START + APPROVAL_WAIT_S)) == [(1, INITIAL_MODEL.digest)]
 
 
 # --- auto-approval (studies.accept = "all") ---------------------------------------------------------------------------
