@@ -182,7 +182,7 @@ def count_starts(folder, site):
 
 @pytest.mark.release
 def test_two_scripts_that_alternate_give_their_own_models_despite_kills(cluster):
-    rounds = 20
+    rounds = 45
     epoch_s = 2.0
     seeds = {"a": 10, "b": 20}
     alone = {}
