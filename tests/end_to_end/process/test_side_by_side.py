@@ -166,7 +166,7 @@ def await_results(cluster, name):
     folder = cluster.work_dir / name
     cluster.wait_state(name, "finished", within_s=600)
     until(lambda: all((folder / f"{site}.pt").exists() for site in SITES), "the code after the loop", within_s=120)
-    tensors = {site: torch.load(folder / f"{site}.pt") for site in SITES}
+    tensors = {site: torch.load(folder / f"{site}.pt", weights_only=True) for site in SITES}
 
     for site in SITES:
         cluster.run("study", "wait", name, node=site)

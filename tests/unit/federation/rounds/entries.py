@@ -54,7 +54,7 @@ def participation(plan: RoundPlan, now: Monotonic = Monotonic(0.0)) -> RoundPart
     return RoundParticipation(plan=plan, created_at=now, begins_at=now)
 
 
-def round_state(plan: RoundPlan, now: Monotonic = Monotonic(0.0), **fields: object) -> RoundState:  # noqa: B008
+def round_state(plan: RoundPlan, now: Monotonic = Monotonic(0.0), **fields: object) -> RoundState:  # noqa: B008 - a float
     """Return the aggregator's state for a round that opens now."""
     return RoundState(plan=plan, participation=participation(plan, now), opened_at=now, **fields)
 
