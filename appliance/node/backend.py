@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, StudyName, start_id
+from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
@@ -149,7 +149,7 @@ class Backend:
         state = self._get_state(study)
         if state is None:
             return []
-        return await asyncio.to_thread(self._services.site_curves.read, start_id(state.digest, state.started_at))
+        return await asyncio.to_thread(self._services.site_curves.read, state.start)
 
     def _get_state(self, study: StudyName | None) -> StudyState | None:
         """Return the named study. Without a name, return the most recently trained study, if there is any."""

@@ -34,11 +34,37 @@ class StartStudy(_Request, frozen=True, tag="StartStudy"):
     variant_of: Original | UnsetType = UNSET
 
 
+class AmendStudy(_Request, frozen=True, tag="AmendStudy"):
+    """Propose other settings for a study. Its sites decide on them with ``SetApproval``. From protocol 8.
+
+    Attributes:
+        first: the study's ``InitialModel``, with the fingerprint, the metrics and the archive of the amended code.
+        members: the voters and demoted members, sorted, if the settings name no sites.
+    """
+
+    study: Study
+    first: InitialModel
+    members: Annotated[tuple[NodeName, ...], Meta(max_length=1000)] = ()
+
+    @property
+    def name(self) -> StudyName:
+        return self.study.name
+
+
+class SetAmendment(_Request, frozen=True, tag="SetAmendment"):
+    """Withdraw the amendment with this digest, or apply a decided one before the round has ended. From protocol 8."""
+
+    name: StudyName
+    digest: Digest
+    to: Literal["apply", "withdraw"]
+
+
 class SetApproval(_Request, frozen=True, tag="Decide"):
     """Approve a study on behalf of a site, or refuse it, which also withdraws an earlier approval.
 
     Attributes:
-        digest: the digest of the study as the operator reviewed it. The request is rejected if the study differs.
+        digest: the digest of the study as the operator reviewed it. The request is rejected unless it is that of
+            the study, or of its pending amendment.
         note: the operator's comment, which all members read. From protocol 4, like the next two.
         variants: the total number of variants that the approval covers; unchanged if unset.
         variant_of: set if the node decides by itself, because the site has approved this study's variants, or has
@@ -179,6 +205,8 @@ class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
 
 Change = (
     StartStudy
+    | AmendStudy
+    | SetAmendment
     | SetApproval
     | SetStudyState
     | RemoveMember
@@ -300,6 +328,8 @@ class Finalize(_Request, frozen=True, tag="Finalize"):
 
 Request = (
     StartStudy
+    | AmendStudy
+    | SetAmendment
     | SetApproval
     | SetStudyState
     | RollBack

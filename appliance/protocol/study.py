@@ -24,6 +24,21 @@ TRIAL_GRACE_S = 5.0
 """The ``rounds.grace_s`` that a new cluster's trial study is written with, so that it soon recovers from a crash."""
 
 
+class Amends(Section, frozen=True):
+    """The place of an amendment in its study. Its digest covers this, so an approval names the run that it continues.
+
+    Attributes:
+        revision: the number of the revision. The study as it was started is revision 1.
+        first, previous: the digests of the study as it was started, and of the revision that this one replaces.
+        reset: the objects of a script's ``keep`` that begin anew, instead of continuing from their kept state.
+    """
+
+    revision: Annotated[int, Meta(ge=2, le=1000)]
+    first: Digest
+    previous: Digest
+    reset: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=100)], ...], Meta(max_length=100)] = ()
+
+
 class Study(Section, frozen=True, dict=True):
     """The content of a study file: all settings that must be the same at every site.
 
@@ -31,6 +46,7 @@ class Study(Section, frozen=True, dict=True):
         initial: the initial model: a safetensors file, or ``study:NAME`` for the best model of another study. None
             starts from a newly initialized network.
         trial: whether the study only tests a new cluster, and is paused when another study begins to train.
+        amends: set by ``study amend``. Such settings continue a study, and can't start one.
     """
 
     name: StudyName
@@ -43,6 +59,7 @@ class Study(Section, frozen=True, dict=True):
     delivery: Delivery = Delivery()
     privacy: Privacy = Privacy()
     trial: bool | UnsetType = UNSET
+    amends: Amends | UnsetType = UNSET
 
     def __post_init__(self) -> None:
         if _is_nested_deeper(self.task.options, _MAX_DECODED_DEPTH):
@@ -53,6 +70,15 @@ class Study(Section, frozen=True, dict=True):
         """The digest that a site approves: it covers every setting of the study."""
         encoded = msgspec.json.encode(self, order="sorted")
         return "sha256:" + hashlib.sha256(encoded).hexdigest()
+
+    @property
+    def first_digest(self) -> Digest:
+        """The digest of the study as it was started. It identifies what all revisions share, such as kept state."""
+        return self.amends.first if self.amends else self.digest
+
+    @property
+    def revision(self) -> int:
+        return self.amends.revision if self.amends else 1
 
     @property
     def kind(self) -> StudyKind:

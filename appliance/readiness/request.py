@@ -48,7 +48,7 @@ class StudyStart(Struct, frozen=True, kw_only=True):
                 if details.study.initial == STUDY_REF_PREFIX + parent.view.name:
                     return cls(origins=origins_at(site, parent.origins))
 
-        own = start_id(details.digest, details.at)
+        own = start_id(details.study.first_digest, details.at)
         origins = origins_at(site, details.origins)
         origins.pop(own, None)
         return cls(id=own, task=details.fingerprint, origins=origins)

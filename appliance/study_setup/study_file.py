@@ -154,4 +154,6 @@ def render_study(study: Study) -> str:
         render_section("delivery", study.delivery),
         render_section("privacy", study.privacy, always_show=("exchange",)),
     ]
+    if study.amends:
+        parts.append(render_nested_table("amends", msgspec.to_builtins(study.amends)))
     return "".join(parts)

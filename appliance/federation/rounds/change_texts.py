@@ -5,12 +5,14 @@ from appliance.protocol.operator_requests import (
     AcceptProtocol,
     AddMember,
     AdmitMember,
+    AmendStudy,
     AuthorizeRollback,
     CommittedChange,
     Demote,
     Promote,
     RemoveMember,
     ReportData,
+    SetAmendment,
     SetApproval,
     SetStudyState,
     StartStudy,
@@ -23,6 +25,11 @@ def describe_change(entry: CommittedChange) -> str:  # noqa: PLR0912 - one case 
     match entry.change:
         case StartStudy(study=study):
             return f"{entry.by} starts the study {study.name}"
+        case AmendStudy(study=study):
+            return f"{entry.by} proposes revision {study.revision} of the study {study.name}"
+        case SetAmendment(name=name, to=to):
+            verb = "applies" if to == "apply" else "withdraws"
+            return f"{entry.by} {verb} an amendment of the study {name}"
         case SetApproval(study=name, approves=approves):
             verb = "approves" if approves else "refuses"
             if original := entry.change.variant_of:

@@ -48,7 +48,7 @@ def find_ancestry(studies: Mapping[StudyName, StudyState], state: StudyState) ->
     if origin.study_digest is None:
         return find_model_ancestry(studies, earlier, state.initial.source or None)
 
-    parent = next((other for other in earlier if other.digest == origin.study_digest), None)
+    parent = next((other for other in earlier if other.study.first_digest == origin.study_digest), None)
     return _ancestry_from(studies, parent)
 
 
@@ -75,9 +75,9 @@ def _ancestry_from(studies: Mapping[StudyName, StudyState], parent: StudyState |
 
 def as_ancestor(state: StudyState) -> Ancestor:
     """Return a study with the sites that have taken part in it so far."""
-    sites = sorted(state.approvals)
+    sites = sorted(_deciding_sites(state))
     return Ancestor(
-        digest=state.digest,
+        digest=state.study.first_digest,
         started_at=state.started_at,
         trained_sites=tuple(site for site in sites if may_have_trained(state, site)),
         selecting_sites=tuple(site for site in sites if may_have_selected(state, site)),
@@ -86,7 +86,8 @@ def as_ancestor(state: StudyState) -> Ancestor:
 
 def may_have_trained(state: StudyState, site: NodeName) -> bool:
     """Return False if the replicated state shows that a site's data has not entered a study's models."""
-    if state.study.is_evaluation_only or not state.study.trains_at(site):
+    studies = [revision.study for revision in state.revisions]
+    if state.study.is_evaluation_only or not any(each.includes(site) and each.trains_at(site) for each in studies):
         return False
     return _may_have_contributed(state, site, state.lineage.models)
 
@@ -106,6 +107,11 @@ def may_have_selected(state: StudyState, site: NodeName) -> bool:
     return _may_have_contributed(state, site, lineage.entries)
 
 
+def _deciding_sites(state: StudyState) -> set[NodeName]:
+    """Return the sites that have approved or refused any revision of a study."""
+    return set(state.approvals).union(*(revision.approvals for revision in state.revisions))
+
+
 def _compares_pooled_metrics(entry: GlobalModel, lineage: Lineage) -> bool:
     """Return whether an entry evaluates a trained model without the sites' vote."""
     repeats_known_metrics = entry.is_tally and not entry.updates
@@ -117,13 +123,15 @@ def _compares_pooled_metrics(entry: GlobalModel, lineage: Lineage) -> bool:
 def _may_have_contributed(state: StudyState, site: NodeName, entries: Sequence[GlobalModel]) -> bool:
     """Return False if a site was in no round of these entries, and can have been in no round that was dropped."""
     progress = state.progress
-    if site not in state.approvals or not state.study.includes(site) or not entries:
+    is_included = any(revision.study.includes(site) for revision in state.revisions)
+    if site not in _deciding_sites(state) or not is_included or not entries:
         return False
     if progress.members and site not in progress.members and site not in progress.joined:
         return False  # it was admitted later, and has never approved
 
     joined_round = progress.joined.get(site, 0)
-    since_joining = (entry for entry in entries if entry.round >= joined_round)
+    included = (entry for entry in entries if state.study_in(entry.round).includes(site))
+    since_joining = (entry for entry in included if entry.round >= joined_round)
     if any(entry.updates and site not in entry.absent for entry in since_joining):
         return True
 

@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 
 from msgspec import UNSET
 
-from appliance.common.ids import Digest, StudyName, start_id
+from appliance.common.ids import Digest, StudyName
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Models
 
@@ -17,7 +17,7 @@ class StudyIndex:
     """The facts that an ordinary round leaves unchanged. They are not part of a snapshot.
 
     ``Studies`` replaces its index after every request, upgrade, change of the members or thinning, and after a round
-    that pauses or ends a study, or belongs to a finished one. So an index's identity stands for all these changes.
+    that pauses, amends or ends a study, or belongs to a finished one. So its identity stands for all these changes.
 
     Attributes:
         positions: each study's position in the order of the starts.
@@ -37,7 +37,7 @@ class StudyIndex:
         self.unfinished = tuple(name for name, state in studies.items() if state.state != "finished")
         self.finished = tuple(state for state in studies.values() if state.state == "finished")
         self.with_variants = tuple(name for name, state in studies.items() if _has_variant_terms(state))
-        self.bundles = frozenset(state.initial.bundle for state in studies.values() if state.initial.bundle)
+        self.bundles = frozenset(archive for state in studies.values() for archive in _find_archives(state))
 
         self._begun = [state for state in self.finished if state.lineage.head is not None]
         self.finished_bases = frozenset((state.lineage.head or state.initial).digest for state in self.finished)
@@ -50,7 +50,7 @@ class StudyIndex:
     @functools.cached_property
     def names_by_start(self) -> dict[str, StudyName]:
         """The name of each study, by its ``start_id``."""
-        return {start_id(state.digest, state.started_at): name for name, state in self._studies.items()}
+        return {state.start: name for name, state in self._studies.items()}
 
     @functools.cached_property
     def unfinished_sources(self) -> tuple[StudyName, ...]:
@@ -72,6 +72,14 @@ class StudyIndex:
             return frozenset(digests)
 
         return self._finished_models.get(collect, inputs=(policy,))
+
+
+def _find_archives(state: StudyState) -> list[Digest]:
+    """Return the archives with the code of a study's revisions, and of its pending amendment."""
+    initials = [revision.initial for revision in state.revisions]
+    if state.amendment is not None:
+        initials.append(state.amendment.initial)
+    return [initial.bundle for initial in initials if initial.bundle]
 
 
 def _has_variant_terms(state: StudyState) -> bool:

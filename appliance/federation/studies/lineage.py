@@ -194,10 +194,10 @@ class Lineage:
         models = [self.get(version) for version in self.former_best]
         return {model.digest for model in models if model is not None}
 
-    def with_outdated_metrics(self) -> "Lineage":
+    def with_outdated_metrics(self, *, is_outdated: bool = True) -> "Lineage":
         """Return a copy that compares no pooled metrics so far with later ones, because a validation set changed."""
         other = self.copy()
-        other.tracker.is_outdated = True
+        other.tracker.is_outdated = is_outdated
         other._needs_saving = True
         return other
 
@@ -435,19 +435,23 @@ class Lineage:
             return None
         return model.digest, metrics
 
-    def apply(self, model: GlobalModel, *, trims: bool = True) -> bool:
+    def apply(self, model: GlobalModel, *, trims: bool = True, may_continue: bool = False) -> bool:
         """Apply a committed model or final evaluation if it extends the head, and return whether it does.
 
         An entry that does not extend the head comes from a leader that was deposed while its proposal was in flight.
 
         Args:
             trims: whether to drop all but the most recent entries of a long lineage, as protocol 1 does.
+            may_continue: whether an amendment has taken effect since the final evaluation, which the entry replaces.
         """
-        if not self._extends_head(model):
+        if not self._extends_head(model, may_continue=may_continue):
             return False
 
         if self.head is not None:
             self._track(self.head, model)
+        if self._final_evaluation is not None:  # the tracker has counted an entry that is now dropped
+            self._final_evaluation = None
+            self._needs_saving = True
         if model.is_tally:
             self._final_evaluation = model
         else:
@@ -459,9 +463,9 @@ class Lineage:
         self._retained_cache = None
         return True
 
-    def _extends_head(self, model: GlobalModel) -> bool:
-        if self._final_evaluation is not None:
-            return False  # no entry can follow the final evaluation
+    def _extends_head(self, model: GlobalModel, *, may_continue: bool) -> bool:
+        if self._final_evaluation is not None and not may_continue:
+            return False  # only an amended study continues after its final evaluation
 
         head = self.head
         base = None if head is None else head.digest

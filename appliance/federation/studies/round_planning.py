@@ -38,6 +38,8 @@ def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None
     if state.study.is_evaluation_only:
         relevant_sites = state.approvals
     refused = frozenset(site for site in relevant_sites if state.approvals.get(site) is False)
+    if state.study.kind.has_model:  # an amendment may have removed a site
+        refused = refused.union(site for site in first_cohort or () if not state.study.includes(site))
 
     masked_sum = None
     if committed_sum is not None and committed_sum.study == state.study.name:

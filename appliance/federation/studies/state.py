@@ -10,10 +10,11 @@ from typing import Literal
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from appliance.common.ids import Digest, NodeName, Round, StudyName, Version
+from appliance.common.ids import Digest, NodeName, Round, StudyName, Version, start_id
 from appliance.federation.studies.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
 from appliance.federation.studies.data_history import MAX_FREQUENT_RESTARTS, DataHistory
 from appliance.federation.studies.lineage import RETAINED_ENTRIES, Lineage, SavedLineage
+from appliance.federation.studies.revisions import Amendment, Amendments, Revision
 from appliance.federation.studies.rollback_reasons import TIMEOUT_REASONS
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteHistory, Vote
@@ -64,7 +65,7 @@ class Ancestor(Struct, frozen=True, forbid_unknown_fields=True):
     """A study from which a model descends.
 
     Attributes:
-        digest, started_at: the digest of the study's settings, and the time of its start.
+        digest, started_at: the study's ``first_digest``, and the time of its start.
         trained_sites: the sites whose updates may be in the study's models, sorted.
         selecting_sites: the sites whose validation rows may have selected the study's best model, sorted.
     """
@@ -87,7 +88,8 @@ class Origin(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 
     Attributes:
         guarantee: the privacy guarantee of the initial model, over all earlier studies.
-        study, study_digest, version: the study that had the model, and its version there; None if there is none.
+        study, study_digest, version: the study that had the model, its ``first_digest``, and the model's version
+            there; None if there is none.
         ancestry: the model's ancestry when the study started. It is recorded only if the study starts under protocol 4,
             and has ``initial``; read it with ``find_ancestry``.
     """
@@ -116,6 +118,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         joined: for each member that was admitted later, the round in which it first approved the study.
         data: what the sites have reported about their data.
         terms: the terms of the sites' decisions, for the sites that have any.
+        amendments: the pending amendment and the revisions. From protocol 8.
     """
 
     untrained: int = 0
@@ -129,6 +132,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     joined: dict[NodeName, Round] = {}
     data: DataHistory = DataHistory()
     terms: dict[NodeName, ApprovalTerms] = {}
+    amendments: Amendments = Amendments()
 
 
 @dataclass(slots=True)
@@ -144,7 +148,7 @@ class StudyState:
         lineage: the study's committed global models, restored from ``models`` and ``saved``.
         retention_limit: the largest value of ``models.keep``, ``models.hourly`` and ``models.daily`` that the lineage
             supports; see ``appliance.federation.studies.state_size``.
-        digest: the digest of the study's settings.
+        digest: the digest of the study's current settings.
     """
 
     study: Study
@@ -172,6 +176,42 @@ class StudyState:
         metric = self.study.rounds.monitored_metric
         self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved, noise=self.noise)
         self.digest = self.study.digest
+
+    @property
+    def start(self) -> str:
+        """The ID of this start of the study. No amendment changes it."""
+        return start_id(self.study.first_digest, self.started_at)
+
+    @property
+    def amendment(self) -> Amendment | None:
+        """The amendment that has been proposed, and has not taken effect."""
+        return self.progress.amendments.pending
+
+    @property
+    def revisions(self) -> tuple[Revision, ...]:
+        """The settings that the study has had, oldest first, including the current ones."""
+        if revisions := self.progress.amendments.revisions:
+            return revisions
+        return (Revision(study=self.study, initial=self.initial, by=self.started_by, at=self.started_at),)
+
+    def study_in(self, round_: Round) -> Study:
+        """Return the settings of the entry with this round number."""
+        for revision in reversed(self.progress.amendments.revisions):
+            if revision.first_round <= round_:
+                return revision.study
+        return self.study
+
+    @property
+    def is_freshly_amended(self) -> bool:
+        """Whether an amendment has taken effect since the study's latest entry."""
+        entry = self.lineage.last_entry
+        return entry is not None and entry.round < self.revisions[-1].first_round
+
+    def forget_undo(self) -> None:
+        """Record that the study has advanced, so that a withdrawal can no longer restore its earlier state."""
+        if self.progress.amendments.undo is not None:
+            amendments = replace(self.progress.amendments, undo=None)
+            self.progress = replace(self.progress, amendments=amendments)
 
     @property
     def noise(self) -> MetricNoise | None:
@@ -344,6 +384,7 @@ class StudyState:
 
         self.progress = replace(self.progress, data=data, sites=history)
         self.lineage = self.lineage.with_outdated_metrics()
+        self.forget_undo()
 
     def update_analysis(self, **changes: object) -> None:
         """Replace the named fields of ``progress.analysis``."""
@@ -477,11 +518,19 @@ class StudyState:
             return f"it has trained {_format_rounds(rounds.last)}"
 
         tracker = self.lineage.tracker
-        if rounds.patience and tracker.since_best >= rounds.patience:
+        if rounds.patience and self._rounds_without_improvement >= rounds.patience:
             return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
         if rounds.last is None and self.progress.data.frequent_restarts >= MAX_FREQUENT_RESTARTS:
             return f"its validation set changed {MAX_FREQUENT_RESTARTS} times, too often for rounds.patience"
         return ""
+
+    @property
+    def _rounds_without_improvement(self) -> int:
+        """The rounds that count towards ``rounds.patience``. An amendment restarts the count."""
+        since_best = self.lineage.tracker.since_best
+        if revisions := self.progress.amendments.revisions:
+            return min(since_best, self.trained_rounds - revisions[-1].trained_rounds)
+        return since_best
 
     @property
     def next_round_kind(self) -> RoundKind:

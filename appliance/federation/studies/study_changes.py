@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Round, StudyName
-from appliance.federation.studies import variants
+from appliance.federation.studies import amendments, variants
 from appliance.federation.studies.ancestry import record_ancestry
 from appliance.federation.studies.data_history import DataHistory
 from appliance.federation.studies.privacy_units import with_source_units
@@ -71,6 +71,13 @@ def set_approval(
 ) -> str:
     """Record a site's decision on one of the studies. Return the reason for a rejection, or an empty string."""
     state = studies[change.study]
+    pending = state.amendment
+    if pending is not None and pending.study.digest == change.digest:
+        rejection = amendments.find_decision_error(pending, by, change)
+        if not rejection:
+            amendments.record_decision(state, pending, by, change)
+        return rejection
+
     if state.digest != change.digest:
         return f"the study {change.study} is another one than its operator saw: look at it again, and decide again"
     if rejection := variants.find_decision_error(studies, by, change):
@@ -87,6 +94,8 @@ def set_approval(
 
     variants.record_terms(studies, state, by, change)
     state.record_decision(by, next_round, approves=change.approves)
+    if not change.approves:
+        amendments.record_leaving(state, by)
     return ""
 
 
@@ -105,6 +114,8 @@ def set_state(state: StudyState, by: NodeName, change: SetStudyState) -> str:
         )
         return ""
 
+    if target == "finished":
+        amendments.drop_pending(state)
     state.state = target
     state.state_reason = f"an operator at {by} {verb} it" if verb else ""
     if target == "finished" and change.spent and state.study.is_private_script:

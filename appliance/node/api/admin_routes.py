@@ -23,11 +23,13 @@ from appliance.protocol.messages import MAX_CRL_BYTES
 from appliance.protocol.operator_requests import (
     AddMember,
     AdmitMember,
+    AmendStudy,
     EnableBft,
     Finalize,
     RemoveMember,
     Request,
     RollBack,
+    SetAmendment,
     SetApproval,
     SetStudyState,
     StartStudy,
@@ -289,11 +291,15 @@ def _describe_decision(decision: SetApproval) -> str:
     return description
 
 
-def describe_request(request: Request) -> str:
+def describe_request(request: Request) -> str:  # noqa: PLR0912 - one case for each type
     """Describe an operator request for the audit log."""
     match request:
         case StartStudy(study=study):
             description = f"starts the study {study.name}"
+        case AmendStudy(study=study):
+            description = f"amends the study {study.name} ({study.digest})"
+        case SetAmendment(name=name, digest=digest, to=to):
+            description = f"asks to {to} an amendment of the study {name} ({digest})"
         case SetApproval():
             description = _describe_decision(request)
         case SetStudyState(study=name, to=to):

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.common.ids import Digest, NodeName, Version, start_id
+from appliance.common.ids import Digest, NodeName, Version
 from appliance.federation.studies.lineage import RETAINED_ENTRIES
 from appliance.federation.studies.state import StudyState
 from appliance.node.api.curve_values import SitePoint, site_point
@@ -54,7 +54,7 @@ class SiteCurveStore:
 
         if sites:
             recorded = RecordedRound(version=model.version, digest=model.digest, sites=sites)
-            start = start_id(state.digest, state.started_at)
+            start = state.start
             self._queue.append(functools.partial(self._append, start, recorded))
 
     def keep_only(self, starts: Collection[str]) -> None:

@@ -68,13 +68,13 @@ def find_recorded_studies(
 
 def find_last_rounds(studies: Studies, order: WorkOrder, site: NodeName, history: VoterHistory) -> dict[str, Round]:
     """Return an order's ``last_rounds``."""
-    starts = {start_id(order.study.digest, order.started_at), *order.origins}
+    starts = {start_id(order.study.first_digest, order.started_at), *order.origins}
     names = studies.index.names_by_start
     states = studies.select(names[start] for start in starts if start in names)
 
     last_rounds = {}
     for state in states.values():
-        start = start_id(state.digest, state.started_at)
+        start = state.start
         if site not in state.approvals or not state.study.trains_at(site):
             continue
         if last_round := _find_last_round(state, site, PastMembers(history)):

@@ -56,7 +56,7 @@ class ReportedEpsilons:
         Only the study's training rounds count, also at a validation-only site. A missing epsilon is no lower one.
         """
         order = assignment.order
-        start = start_id(order.study.digest, order.started_at)
+        start = start_id(order.study.first_digest, order.started_at)
         if self.has_fallen(start):
             return
 
@@ -100,7 +100,7 @@ class ReportedEpsilons:
 
     def require_no_fall(self, order: WorkOrder, budget: Budget) -> None:
         """Raise UnaccountedError if the study's epsilon has ever fallen at this site."""
-        start = start_id(order.study.digest, order.started_at)
+        start = start_id(order.study.first_digest, order.started_at)
         if fall := self.describe_fall(start, order.study.name):
             raise UnaccountedError(
                 f"{fall}; the data has a privacy budget ({budget.key}), so this site sends nothing more in this study",

@@ -18,6 +18,7 @@ from appliance.protocol.model_metadata import MAX_WALL_TIME
 from appliance.protocol.operator_requests import (
     OTHER_ROUND_IS_OPEN,
     AddMember,
+    AmendStudy,
     AuthorizeRollback,
     EnableBft,
     Finalize,
@@ -111,7 +112,7 @@ class RequestProcessor(Handler):
                 return await self._execute_addition(id_, signed, change, is_new=is_new)
             case RemoveMember():
                 return await self._execute_removal(id_, signed, change, is_new=is_new)
-            case StartStudy():
+            case StartStudy() | AmendStudy():
                 if problem := self._find_start_error(change, is_new=is_new):
                     return problem  # reject it before it is replicated
             case AuthorizeRollback() if is_new:
@@ -146,8 +147,8 @@ class RequestProcessor(Handler):
                 return result
             return await self._remove_member_if_agreed(removal.node)
 
-    def _find_start_error(self, request: StartStudy, *, is_new: bool) -> str:
-        """Return why a study can't be started, or "" if it can."""
+    def _find_start_error(self, request: StartStudy | AmendStudy, *, is_new: bool) -> str:
+        """Return why a study can't be started or amended, or "" if it can."""
         members = self._consensus.status().membership.names
         if problem := find_study_error(request.study):
             return problem

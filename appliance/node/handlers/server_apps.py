@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from appliance.common.ids import NodeName, start_id
+from appliance.common.ids import NodeName
 from appliance.common.problems import studies as table
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.federation.runtime.handler import Context, Handler
@@ -63,7 +63,7 @@ class ServerAppHandler(Handler):
         task = state.study.task
         node = self._core.node
         is_own_app = task_type(task).has_server_app and state.started_by == node
-        is_pending = start_id(state.digest, state.started_at) not in self._outcomes
+        is_pending = state.start not in self._outcomes
         if not is_own_app or not is_pending:
             return False
 
@@ -118,7 +118,7 @@ class ServerAppHandler(Handler):
             rounds = [replace(rounds[0], metrics=None, evaluations=None)]
         return FollowedStudy(
             study=state.study,
-            id=start_id(state.digest, state.started_at),
+            id=state.start,
             is_finished=is_finished,
             rounds=rounds,
             sites=state.initial_sites,
@@ -129,7 +129,7 @@ class ServerAppHandler(Handler):
 
         Raises OperatorError if the study can't be paused at the moment.
         """
-        states = {start_id(state.digest, state.started_at): state for state in self._core.studies.by_name.values()}
+        states = {state.start: state for state in self._core.studies.by_name.values()}
         state = states.get(outcome.id)
         if state is None or not self._needs_server_app(state):
             return
@@ -157,7 +157,7 @@ class ServerAppHandler(Handler):
                 notes.append("This site's trainer has not finished running the ServerApp.")
             return replace(view, server_app="running", notes=notes)
 
-        study_id = start_id(state.digest, state.started_at)
+        study_id = state.start
         if study_id not in self._outcomes:
             return view
 

@@ -14,7 +14,7 @@ from appliance.config.config import Config
 from appliance.consent.approvals import is_automatic
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
-from appliance.protocol.operator_requests import Request, SetApproval, StartStudy
+from appliance.protocol.operator_requests import AmendStudy, Request, SetApproval, StartStudy
 from appliance.protocol.study import Study
 from appliance.system.checksummed import read_or_default, write_checksummed
 
@@ -42,7 +42,7 @@ class InheritedApprovals:
 
     def on_request(self, request: Request) -> None:
         """Record an approval that this site submits, because an approval through the operator API leaves no file."""
-        if isinstance(request, StartStudy):
+        if isinstance(request, StartStudy | AmendStudy):
             digest = request.study.digest
         elif isinstance(request, SetApproval) and request.approves:
             digest = request.digest

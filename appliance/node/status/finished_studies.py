@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from appliance.common.ids import NodeName, StudyName, start_id
+from appliance.common.ids import NodeName, StudyName
 from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.index import Memo
 from appliance.federation.studies.snapshot import StudySnapshot
@@ -70,7 +70,7 @@ class ViewInputs(NamedTuple):
         for site, site_overlaps in self.overlaps.items():
             overlaps.update((site, overlap) for overlap in site_overlaps if overlap.study == name)
 
-        start = start_id(state.digest, state.started_at)
+        start = state.start
         records = [by_study.get(key) for by_study in self.records for key in (start, state.digest, name)]
         return self.cluster, problems, overlaps, records
 

@@ -11,6 +11,7 @@ from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.privacy_units import own_units
 from appliance.federation.studies.state import Ancestry, StudyState
+from appliance.node.status.amendment_views import revision_views
 from appliance.node.status.data_rows import training_sites_by_start
 from appliance.protocol.privacy_unit import find_unit
 from appliance.protocol.study import Study
@@ -43,6 +44,8 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         source_version=None if origin is None else origin.version,
         norm_limit=norm_limit_view(state),
         privacy_units=own_units(state),
+        revisions=revision_views(state),
+        amended=None if state.amendment is None else state.amendment.study,
     )
 
 
@@ -82,7 +85,7 @@ def with_source(details: StudyDetails, state: StudyState, studies: Iterable[Stud
     if origin is None or not state.study.is_evaluation_only:
         return details
     for source in studies:
-        if source.digest == origin.study_digest:
+        if source.study.first_digest == origin.study_digest:
             return replace(details, source_settings=source.study, norm_limit=norm_limit_view(source))
     return details
 

@@ -137,7 +137,7 @@ class SampleHistory:
         if is_same_start and order.kind != INITIAL_MODEL:
             return False
 
-        starts = (self._latest_start(), start_id(self._study.digest, order.started_at))
+        starts = (self._latest_start(), start_id(self._study.first_digest, order.started_at))
         has_other_record = not is_same_start and any(map(self._store.has, starts))
 
         origins: dict[str, bool] = {}
@@ -151,7 +151,7 @@ class SampleHistory:
 
     def _mark_gaps(self, order: WorkOrder) -> bool:
         """Mark the records that lack rounds in which this site has trained; return whether there were any."""
-        own_start = start_id(self._study.digest, order.started_at)
+        own_start = start_id(self._study.first_digest, order.started_at)
         has_found_gap = order.has_trained and not self._store.has(own_start)
         if has_found_gap:
             self._store.write(own_start, _LOST_RECORD)
@@ -451,7 +451,7 @@ class SampleHistory:
 
     def record(self, order: WorkOrder, *, trains: bool) -> None:
         """Add the task's samples to the study's record. Call this before anything that they train is released."""
-        start = start_id(self._study.digest, order.started_at)
+        start = start_id(self._study.first_digest, order.started_at)
         if start != self._recorded_start or trains != self._has_recorded_training:
             record = self._read_own(start) or Record(sources=self._sources, is_complete=not order.has_trained)
             self._store.write(start, self._with_current_samples(record, trains=trains))
@@ -520,7 +520,7 @@ class SampleHistory:
 
         Only earlier releases wrote one, when they trained a finished study's local model on a new export.
         """
-        local = self._store.read_record(local_record_name(start_id(self._study.digest, started_at)))
+        local = self._store.read_record(local_record_name(start_id(self._study.first_digest, started_at)))
         if local is None or (records and len(local.training) <= len(records[0].training)):
             return records
         return [local, *records]
@@ -531,7 +531,7 @@ class SampleHistory:
             return known
 
         # The stored origins outlast a deleted study.
-        own_start = start_id(self._study.digest, started_at)
+        own_start = start_id(self._study.first_digest, started_at)
         may_have_trained = known.get(own_start, not self._study.is_evaluation_only)
         return {own_start: may_have_trained} | self._origins(started_at)
 
@@ -550,7 +550,7 @@ class SampleHistory:
     def _latest_start(self) -> str:
         """Return the ``start_id`` that ``begin`` has stored; "" if there is none."""
         stored = self._store.read(self._origins_file, Origins)
-        return "" if stored is None else start_id(self._study.digest, stored.started_at)
+        return "" if stored is None else start_id(self._study.first_digest, stored.started_at)
 
     def _read_own(self, start: str) -> Record | None:
         """Return the record of a start of this study, or None if it has none. A damaged record is replaced."""

@@ -76,7 +76,7 @@ class LocalLayerStore:
 
     def __init__(self, trainer_dir: Path, study: Study) -> None:
         """Nothing is created in ``trainer_dir`` until the first write."""
-        self._directory = trainer_dir / LOCAL_LAYERS_DIR / _hex(study.digest)
+        self._directory = trainer_dir / LOCAL_LAYERS_DIR / _hex(study.first_digest)
         self._data = study.task.data
         self.has_initial_model = study.initial is not None
 
