@@ -121,6 +121,33 @@ def with_weights_of(base: Buffer, model: Buffer) -> Iterator[bytes | memoryview]
         yield from read_chunks(buffer)
 
 
+def find_tensor_difference(model: Buffer, other: Buffer) -> str:
+    """Return how the network of ``other`` differs from that of ``model``; empty if only their values do.
+
+    Raises RemoteError.
+    """
+    expected = {tensor.name: tensor for tensor in read_layout_with_roles(model)}
+    actual = {tensor.name: tensor for tensor in read_layout_with_roles(other)}
+    if missing := expected.keys() - actual.keys():
+        return f"it lacks the tensor {min(missing)}"
+    if added := actual.keys() - expected.keys():
+        return f"it adds the tensor {min(added)}"
+
+    for name, tensor in expected.items():
+        if actual[name].shape != tensor.shape:
+            return f"{name} has the shape {list(actual[name].shape)} instead of {list(tensor.shape)}"
+        if role_of(actual[name]) != role_of(tensor):
+            return f"{name} has the role {role_of(actual[name])} instead of {role_of(tensor)}"
+
+    before = read_description(model)
+    after = read_description(other)
+    if before is None or after is None:
+        return ""
+    if after.frozen != before.frozen:
+        return "it has other frozen weights"
+    return "" if after.tied == before.tied else "it ties other tensors"
+
+
 def has_same_parameters(model: bytes, update: bytes) -> bool:
     """Return whether an update differs from its base model in statistics at most. Raises RemoteError."""
     base_arrays = network_arrays(model)

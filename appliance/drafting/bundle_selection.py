@@ -60,13 +60,13 @@ def select_files(
     if included := [name for name in files if is_ignored(name)]:
         report.append(("git", f"ignores {', '.join(included)}, which --include or --from puts into the bundle"))
     warnings = []
-    if modules := _find_imported(source, files, ignored):
+    if modules := find_imported(source, files, ignored):
         options = " ".join(format_command(["--include", name]) for name in modules)
         warnings.append(f"the code imports modules that the bundle omits, because Git ignores them. Add {options}")
     return Selection(files=files, ignored=ignored, omitted=omitted, report=report, warnings=warnings)
 
 
-def _find_imported(source: Path, bundled: Collection[str], ignored: Collection[str]) -> list[str]:
+def find_imported(source: Path, bundled: Collection[str], ignored: Collection[str]) -> list[str]:
     """Return the ignored files that the bundle may import, directly or through each other."""
     remaining = {name for name in ignored if name.endswith(".py")}
     importers = [name for name in bundled if name.endswith(".py")]

@@ -2,11 +2,12 @@
 
 import contextlib
 import os
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
+from appliance.common.ids import SHORT_DIGEST_DIGITS, Digest, NodeName, short_digest
 from appliance.consent.approvals import Approvals
 from appliance.consent.code_origins import ORIGINS_FILE, CodeOrigin, read_origins
 from appliance.jobs.job import Code
@@ -14,6 +15,7 @@ from appliance.jobs.local_site import LocalSite
 from appliance.jobs.terminal import Terminal
 from appliance.protocol.settings import StudiesSettings
 from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyDetails
 from appliance.site.client import SOCKET
 
 
@@ -105,17 +107,27 @@ def _find_origins(site: LocalSite) -> list[CodeOrigin]:
     with contextlib.suppress(OperatorError):
         listed = {details.view.name for details in api.studies(proposed=True)}
         for details in api.studies(archived=True, proposed=True):
-            origin = CodeOrigin.of_study(
-                details.study,
-                by=details.by,
-                is_own=details.by == node and not details.view.proposal,
-                is_refused=node in details.refused_by,
-                is_listed=details.view.name in listed,
-            )
-            if origin is not None:
+            for origin in _find_listed_origins(details, node, is_listed=details.view.name in listed):
                 recorded = origins.get(origin.study, origin)
                 origins[origin.study] = replace(origin, sources=recorded.sources)
     return list(origins.values())
+
+
+def _find_listed_origins(details: StudyDetails, node: NodeName, *, is_listed: bool) -> Iterator[CodeOrigin]:
+    """Yield the code of each of a study's revisions, and of its pending amendment."""
+    settings = [(revision.study, revision.by, details.refused_by) for revision in details.revisions]
+    if not settings:  # a proposal
+        settings.append((details.study, details.by, details.refused_by))
+    if details.amended is not None and (pending := details.view.amendment):
+        settings.append((details.amended, pending.by, pending.refused_by))
+
+    authors: dict[Digest | None, NodeName] = {}
+    for study, proposer, refused_by in settings:
+        by = authors.setdefault(study.task.code_digest, proposer)  # other rounds or sites make no author
+        is_own = by == node and not details.view.proposal
+        is_refused = node in refused_by
+        if origin := CodeOrigin.of_study(study, by=by, is_own=is_own, is_refused=is_refused, is_listed=is_listed):
+            yield origin
 
 
 def _is_allowed(origin: CodeOrigin, code: Code, site: LocalSite) -> bool:

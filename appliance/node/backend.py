@@ -44,6 +44,7 @@ from appliance.node.status.membership import (
 from appliance.node.status.model_views import lineage_view
 from appliance.node.status.study_details import residuals_view, study_details, with_declared_unit, with_source
 from appliance.node.status.study_views import displayed_origins
+from appliance.node.study_amendment import StudyAmender
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
 from appliance.node.variant_approver import VariantApprover
@@ -103,6 +104,7 @@ class Backend:
         self._services = services
         self._dispatcher = dispatcher
         self._study_starter = study_starter
+        self._amender = StudyAmender(dispatcher.context, study_starter, dispatcher.handlers.requests)
         self._variants = variants
         self._proposals = proposals
         self._monitor = Monitor(config, core, services, dispatcher, study_starter)
@@ -298,6 +300,12 @@ class Backend:
         """Start a study in the cluster, with the digests of its uploads. Raises OperatorError."""
         self._require_membership()
         await self._study_starter.start(study, initial, bundle)
+
+    async def amend_study(self, amended: Study, bundle: Digest | None = None) -> None:
+        """Propose an amendment, with the digest of its uploaded code. Raises OperatorError."""
+        self._require_membership()
+        self._reject_proposal(amended.name)
+        await self._amender.amend(amended, bundle)
 
     async def propose_study(self, study: Study, initial: Digest | None, bundle: Digest | None, user: str) -> None:
         """Keep a study at this node until this site approves it. Raises OperatorError."""

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.ids import Round, StudyName, Term
+from appliance.common.ids import Digest, Round, StudyName, Term
 from appliance.protocol.base import Message
 from appliance.protocol.model_metadata import Epsilon, SiteReport
 from appliance.protocol.transcript import Question
@@ -29,6 +29,7 @@ class StudyWork(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
         epsilon: the privacy budget that the study has spent at this site, including the finished update.
         report: the finished update's summary statistics, if the study shares them.
         question: in an analysis, what the finished update answers.
+        amendment: the study's ``amendment_digest`` at the sender. An amendment can replace a round under way.
     """
 
     after: Round
@@ -40,6 +41,7 @@ class StudyWork(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     epsilon: Epsilon = 0.0
     report: SiteReport | UnsetType = UNSET
     question: Question | UnsetType = UNSET
+    amendment: Digest | UnsetType = UNSET
 
 
 class LeaderState(Struct, frozen=True, forbid_unknown_fields=True):

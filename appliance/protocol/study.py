@@ -77,6 +77,11 @@ class Study(Section, frozen=True, dict=True):
         return self.amends.first if self.amends else self.digest
 
     @property
+    def amendment_digest(self) -> Digest | UnsetType:
+        """What tells this revision's work from that of the study's others. The first revision needs nothing."""
+        return self.digest if self.amends else UNSET
+
+    @property
     def revision(self) -> int:
         return self.amends.revision if self.amends else 1
 

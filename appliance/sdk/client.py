@@ -213,6 +213,10 @@ class NodeApi:
         """Like ``start_study``, but the study waits at this node until this site approves it."""
         self._post_study("/v1/proposals", study, initial, bundle)
 
+    def amend_study(self, amended: Study, bundle: Bundle | None = None) -> None:
+        """Propose an amendment to its study's sites. ``bundle`` is its code, unless the node has that."""
+        self._post_study("/v1/amendments", amended, None, bundle)
+
     def _post_study(self, path: str, study: Study, initial: Buffer | None, bundle: Bundle | None) -> None:
         from appliance.study_setup.default_options import with_unset_options  # noqa: PLC0415 - slow to import
 

@@ -26,6 +26,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
 from appliance.sdk import approval, proposals
+from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
 from appliance.sdk.commands import pipe_command, run_command
 from appliance.sdk.compared_results import fetch_compared_result
@@ -347,14 +348,15 @@ class Node:
     def settings(self, study: str) -> dict[str, Any]:
         """Return a study's complete settings, including defaults. You can edit them, and start them under another name.
 
-        Like ``study show``, this counts as this site's review for ``approve``.
+        Like ``study show``, this counts as this site's review for ``approve``, and is about any pending amendment.
         """
-        details = self._api.study(study, archived=True)
+        details = find_decision_subject(self._api.study(study, archived=True), load(self._file).node)
         if warning := approval.record_review(self._api, study, details):
             log.warning("%s", warning)
         _log_key_notices(details.study)
 
         settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
+        settings.pop("amends", None)
         return settings
 
     def draft(self, name: str, **options: object) -> Path:
@@ -443,12 +445,18 @@ class Node:
         for warning in await_readiness(self._api, study).warnings:
             warnings.warn(warning, stacklevel=2)
 
-    def refuse(self, study: str, *, note: str = "", allow_repeat: bool = False) -> None:
+    def refuse(self, study: str, *, note: str = "", allow_repeat: bool = False, amendment: bool = False) -> None:
         """Deny a study any further use of this site's data. That includes deleted studies with its name.
 
         All members read the ``note``. With ``allow_repeat``, the study may repeat a sum without this site, which
-        reveals this site's part of the earlier sum to all members.
+        reveals this site's part of the earlier sum to all members. With ``amendment``, only the pending amendment is
+        refused, and this site leaves the study once that takes effect.
         """
+        if amendment:
+            if warning := approval.refuse_amendment(self._file, study, note):
+                warnings.warn(warning, stacklevel=2)
+            return
+
         refusal = approval.refuse(self._file, study, note, allow_repeat=allow_repeat)
         if refusal.warning:
             warnings.warn(refusal.warning, stacklevel=2)

@@ -19,6 +19,7 @@ from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import load
 from appliance.protocol.approval_terms import MAX_NOTE_CHARS, MAX_VARIANTS, ApprovalTerms
 from appliance.sdk import approval
+from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
 from appliance.sdk.decisions import format_variants
 from appliance.sdk.readiness import await_readiness
@@ -91,6 +92,7 @@ def approve(
 
     Without --digest, it fails if the study has changed since this site last viewed it with study show or study code.
     A proposal always needs --digest, and its approval starts it. A warning says if this site can't run the study.
+    If the study has a pending amendment, this approves the amendment, unless --digest names the present settings.
     """
     if variants == 0 and not allow:
         approval.withdraw_variants(file, name, note)
@@ -114,6 +116,11 @@ def approve(
     details = api.study(name)
     if warning := review_budget(details, file, config):  # the last approval starts the study before any dry run
         click.echo(format_warning(warning), err=True)
+
+    if find_decision_subject(details, config.node, digest).is_amendment:
+        submit()
+        click.echo(wrap(escape_invisible(f"Approved the amendment. {_describe_amendment(api.study(name).view)}")))
+        return
 
     was_finished = details.view.state == "finished"
     if details.view.proposal:
@@ -143,6 +150,12 @@ def _describe_next(view: StudyView) -> str:
     if view.phrase == "next":
         return "It is the next study to run."
     return f"It {view.text.removesuffix('.')}."
+
+
+def _describe_amendment(view: StudyView) -> str:
+    if view.amendment is None:
+        return f"The study {view.name} continues with revision {view.revision}."
+    return f"In {view.name}, {view.amendment.text}."
 
 
 def _describe_difference(view: StudyView) -> str:
@@ -206,11 +219,23 @@ def _print_readiness(api: NodeApi, name: str) -> None:
     is_flag=True,
     help="Let the study repeat a sum without this site. All members can then compute this site's part of that sum.",
 )
+@click.option(
+    "--amendment",
+    "is_amendment",
+    is_flag=True,
+    help="Refuse only the pending amendment. This site trains until that takes effect, and then leaves the study.",
+)
 @note_option
-def refuse(*, file: Path, name: str, allow_repeat: bool, note: str) -> None:
+def refuse(*, file: Path, name: str, allow_repeat: bool, is_amendment: bool, note: str) -> None:
     """Deny a study access to this site's data, revoking any earlier approval, also of deleted studies with its name."""
     config = load(file)
     api = NodeApi(config.state)
+    if is_amendment:
+        if allow_repeat:
+            raise click.UsageError("--allow-repeat is about the study itself, so it can't follow --amendment")
+        _refuse_amendment(api, file, name, note)
+        return
+
     disclosure.warn_of_second_sum(api, config.node, name, allows_repeat=allow_repeat)
 
     refusal = approval.refuse(file, name, note, allow_repeat=allow_repeat)
@@ -229,3 +254,10 @@ def refuse(*, file: Path, name: str, allow_repeat: bool, note: str) -> None:
     else:
         kept = "The members keep any totals so far"
     click.echo(f"Refused {name}. {kept}.")
+
+
+def _refuse_amendment(api: NodeApi, file: Path, name: str, note: str) -> None:
+    if warning := approval.refuse_amendment(file, name, note):
+        click.echo(format_warning(warning), err=True)
+    outlook = _describe_amendment(api.study(name).view)
+    click.echo(wrap(f"Refused the amendment. This site leaves the study if it takes effect. {outlook}"))

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import click
+from msgspec.structs import replace
 
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import FILE, config_argument, config_option
@@ -15,9 +16,11 @@ from appliance.common.ids import short_digest
 from appliance.common.invisible_characters import escape_invisible
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
+from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import find_budget
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
+from appliance.sdk.amendments import find_decision_subject, find_previous
 from appliance.sdk.approval import has_changed, record_review
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.review import Topic
@@ -44,10 +47,18 @@ _SETTINGS_PATH = "/ the study's settings"
 @click.argument("name")
 @click.option("--out", metavar="DIR", type=FILE, help="Write the files into this new or empty directory.")
 @click.option("--diff", "other", metavar="STUDY", help="Print what has changed since this study, with the settings.")
-def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
+@click.option(
+    "--revision",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Take the code of this revision.  [default: that of a pending amendment, or else the present one]",
+)
+def code(file: Path, name: str, out: Path | None, other: str | None, revision: int | None) -> None:
     """Print the files of a study's bundle, with invisible characters escaped. None of the code runs."""
-    api = NodeApi(load(file).state)
+    config = load(file)
+    api = NodeApi(config.state)
     details = api.study(name, archived=True)
+    details = find_decision_subject(details, config.node) if revision is None else _select_revision(details, revision)
     study = details.study
     if not study.task.bundle:
         # Seeing that a study has no code counts as viewing it. This shows none of its settings, so it must not replace
@@ -80,6 +91,36 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
         warnings.append(review_warning)
     for warning in warnings:
         click.echo(format_warning(warning), err=True)
+
+
+def _select_revision(details: StudyDetails, number: int) -> StudyDetails:
+    """Return a study's details with the settings of one revision. Raises OperatorError."""
+    studies = [revision.study for revision in details.revisions] or [details.study]
+    if details.amended is not None:
+        studies.append(details.amended)
+    if number > len(studies):
+        raise OperatorError(f"--revision: the latest revision of {details.view.name} is {len(studies)}")
+    return replace(details, study=studies[number - 1])
+
+
+def review_changed_code(api: NodeApi, details: StudyDetails, approvals: Approvals) -> Iterator[str]:
+    """Yield the lines in which a pending amendment's code differs from the present one, and then an empty line."""
+    previous = find_previous(details) if details.is_amendment else None
+    if previous is None or not previous.task.bundle or not details.study.task.bundle:
+        return
+
+    if previous.task.bundle != details.study.task.bundle:
+        try:
+            old = api.bundle(previous.task.bundle)
+            new = api.bundle(details.study.task.bundle)
+        except OperatorError as error:
+            yield format_warning(f"the changes of the code can't be shown: {error}")
+        else:
+            yield from _diff(old=dict(old.files), new=dict(new.files))
+        yield ""
+    if not approvals.covers_study(previous):
+        yield format_warning("this site has not approved the code so far, so read all of it with study code.")
+        yield ""
 
 
 def _comparison_base(api: NodeApi, name: str, compared: StudyDetails) -> Study:

@@ -14,6 +14,7 @@ from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
+from appliance.cli.study.amend import amend
 from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
 from appliance.cli.study.files import files, print_remaining_files
@@ -68,10 +69,10 @@ checked_name_argument = click.argument("name", metavar="NAME", required=False)
 
 @click.group(
     cls=Group,
-    commands=[approve, code, files, metrics, new, prepare, prune, refuse, result, show, wait],
+    commands=[amend, approve, code, files, metrics, new, prepare, prune, refuse, result, show, wait],
     short_help="Start, approve, inspect and control studies.",
     sections=[
-        Section(title="Write and start a study (analysts)", names=["new", "propose", "start"]),
+        Section(title="Write and start a study (analysts)", names=["new", "propose", "start", "amend"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
         Section(title="Install what a study needs (administrators)", names=["prepare", "prune"]),
         Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics"]),

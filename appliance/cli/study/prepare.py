@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,6 +43,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.dry_run import DryRunJob
 from appliance.readiness.request import StudyStart
 from appliance.readiness.start import StartCheck, base_model_warning
+from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.base_model import BaseModel
@@ -56,6 +58,15 @@ _SEVERAL_INDEXES = (
 )
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+wheels_option = click.option(
+    "--wheels",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Take the packages only from the wheels in this directory.",
+)
+index_option = click.option(
+    "--index-url", default="", metavar="URL", help="The package index.  [default: from pip's configuration]"
+)
 
 
 class _Target(NamedTuple):
@@ -100,13 +111,8 @@ class _Report(Struct, frozen=True, kw_only=True):
     metavar="DIR",
     help="A directory with the study's pinned files. Can be repeated.",
 )
-@click.option(
-    "--wheels",
-    type=click.Path(path_type=Path),
-    metavar="DIR",
-    help="Take the packages only from the wheels in this directory.",
-)
-@click.option("--index-url", default="", metavar="URL", help="The package index.  [default: from pip's configuration]")
+@wheels_option
+@index_option
 @json_option
 def prepare(
     file: Path, name: str, *, digest: str, weights: tuple[Path, ...], wheels: Path | None, index_url: str, as_json: bool
@@ -115,28 +121,17 @@ def prepare(
 
     The packages go into an environment that reuses the site's PyTorch. The trainer uses it without a restart.
     A package can do all that the study's code can, so this needs the study's approval, its digest, or a confirmation.
-    NAME may be a study file, for a study that has not been started.
+    NAME may be a study file, for a study that has not been started. Of a study with a pending amendment, that amendment
+    is prepared.
     """
-    if wheels is not None and index_url:
-        raise click.UsageError("give either --wheels or --index-url")
-    if wheels is not None and not os.path.isdir(wheels):
-        raise OperatorError(f"--wheels: {wheels} is not a directory")
-
     config = load(file)
     site = LocalSite(file=file, config=config)
     require_may_prepare(site, config)
-    target = _find_target(config, name)
+    target = _find_target(config, name, digest)
     study = target.study
     _require_consent(target, Approvals.of_node(file, config.studies), digest)
 
-    source = PackageSource(wheels=wheels)
-    if wheels is None:
-        source = PackageSource(variables=index_variables(index_url))
-    with show_progress(f"preparing {study.name}"):
-        preparation = prepare_study(config, study, source, weights)
-    if preparation.has_new_packages and "PIP_EXTRA_INDEX_URL" in source.variables:
-        click.echo(format_warning(_SEVERAL_INDEXES), err=True)
-
+    preparation = install(site, config, study, wheels=wheels, index_url=index_url, weights=weights)
     directory = weights_directory(study.task, prepared_directory(config).absolute())
     pinned = str(directory) if directory.is_dir() else None
     if as_json:
@@ -147,7 +142,27 @@ def prepare(
     click.echo(_check(site, config, target, preparation))
 
 
-def _find_target(config: Config, name: str) -> _Target:
+def install(
+    site: LocalSite, config: Config, study: Study, *, wheels: Path | None, index_url: str, weights: Sequence[Path] = ()
+) -> Preparation:
+    """Install the packages and the pinned files of a study that has this site's consent. Raises OperatorError."""
+    if wheels is not None and index_url:
+        raise click.UsageError("give either --wheels or --index-url")
+    if wheels is not None and not os.path.isdir(wheels):
+        raise OperatorError(f"--wheels: {wheels} is not a directory")
+    require_may_prepare(site, config)
+
+    source = PackageSource(wheels=wheels)
+    if wheels is None:
+        source = PackageSource(variables=index_variables(index_url))
+    with show_progress(f"preparing {study.name}"):
+        preparation = prepare_study(config, study, source, weights)
+    if preparation.has_new_packages and "PIP_EXTRA_INDEX_URL" in source.variables:
+        click.echo(format_warning(_SEVERAL_INDEXES), err=True)
+    return preparation
+
+
+def _find_target(config: Config, name: str, digest: str = "") -> _Target:
     if "/" in name or ("." in name and os.path.isfile(name)):
         study = load_study(Path(name))
         return _Target(name, study, bundle=require_local_bundle(study, Path(name)))
@@ -158,6 +173,7 @@ def _find_target(config: Config, name: str) -> _Target:
         if os.path.isfile(f"{name}.toml"):
             raise error.with_further_remedy(f"for the draft, name its file, {name}.toml") from None
         raise
+    details = find_decision_subject(details, config.node, digest)
     return _Target(name, details.study, details)
 
 
@@ -355,7 +371,8 @@ def prune(file: Path, name: str, *, as_json: bool) -> None:
         paths = remove_environment(config, _find_target(config, name).study.task)
     else:
         approvals = Approvals.of_node(file, config.studies)
-        studies = [details.study for details in NodeApi(config.state).studies(archived=True, proposed=True)]
+        listed = NodeApi(config.state).studies(archived=True, proposed=True)
+        studies = [study for details in listed for study in _find_settings(details)]
         paths = remove_unused(config, [study.task for study in studies if not approvals.is_refused(study.digest)])
 
     removed = [str(path) for path in paths]
@@ -366,3 +383,9 @@ def prune(file: Path, name: str, *, as_json: bool) -> None:
         click.echo(f"removed {path}")
     if not removed:
         click.echo("There is nothing to remove.")
+
+
+def _find_settings(details: StudyDetails) -> list[Study]:
+    """Return the settings with which a study runs, may continue, or may return from an amendment."""
+    studies = [details.study, *(revision.study for revision in details.revisions[-2:])]
+    return studies if details.amended is None else [*studies, details.amended]

@@ -13,10 +13,11 @@ from appliance.cli.shared.options import config_argument, config_option, with_co
 from appliance.cli.shared.rendering import console, details_grid
 from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.shared.summary_output import print_best_model
-from appliance.cli.study.code import review_code
+from appliance.cli.study.code import review_changed_code, review_code
 from appliance.cli.study.site_review import review_site
 from appliance.common.wrapping import WIDTH, format_warning
 from appliance.config.config import Config, load
+from appliance.consent.approvals import Approvals
 from appliance.node.status.formatting import (
     describe_command,
     describe_result,
@@ -24,6 +25,7 @@ from appliance.node.status.formatting import (
 )
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk import approval
+from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
 from appliance.sdk.review.builder import build_review
 from appliance.sdk.review.findings import LocalFindings
@@ -44,19 +46,26 @@ _COLUMN_GAP = 2
 @config_option
 @click.argument("name")
 def show(file: Path, name: str) -> None:
-    """Show what a study reveals and requires, its best model's result, and all its settings."""
+    """Show what a study reveals and requires, its best model's result, and all its settings.
+
+    If the study has a pending amendment, the review is about that, and begins with what it changes.
+    """
     config = load(file)
     api = NodeApi(config.state)
-    details = api.study(name, archived=True)
+    current = api.study(name, archived=True)
+    details = find_decision_subject(current, config.node)
     review = review_here(details, file, config, api.studies())
     if warning := approval.record_review(api, name, details):
         click.echo(format_warning(warning), err=True)
 
-    view = details.view
+    view = current.view
     console().print(Text(f"{name} {describe_study(view)}"))
     if review.decision:
         console().print(Text(review.decision))
-    console().print(_render_rows(review.summary, _SUMMARY_HEADING_WIDTH))
+    if review.changes:
+        print_topics(review.changes)
+        click.echo("\n".join(["", *review_changed_code(api, details, Approvals.of_node(file, config.studies))]))
+    print_topics(review.summary)
     _print_next_steps(review, view)
     for section in review.sections:
         _print_section(section)
@@ -115,6 +124,11 @@ def _print_next_steps(review: StudyReview, view: StudyView) -> None:
         click.echo()
     for line in lines:
         click.echo(line)  # outside the tables, whose cells wrap, so that a command can be copied
+
+
+def print_topics(topics: Iterable[Topic]) -> None:
+    """Print topics whose texts are escaped, as a review's summary."""
+    console().print(_render_rows(topics, _SUMMARY_HEADING_WIDTH))
 
 
 def _print_section(section: ReviewSection) -> None:

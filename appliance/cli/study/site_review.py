@@ -166,6 +166,8 @@ def _ask_node(details: StudyDetails, config: Config) -> _Gaps:
         return _Gaps(doubts=[str(error)])
 
     view = status.readiness.get(details.view.name)
+    if details.is_amendment and details.study.task.bundle:
+        return _Gaps(doubts=[f"whether the amended code runs here. To try it: {_prepare_command(details.study)}"])
     if view is None or view.state == "unapproved":
         return _find_gaps_without_dry_run(details.study, config, status)
     if reload := _find_pending_reload(details.study, config, status):
@@ -175,6 +177,10 @@ def _ask_node(details: StudyDetails, config: Config) -> _Gaps:
     if view.state == "failed":
         return _Gaps(missing=[view.reason])
     return _Gaps(doubts=[view.reason])
+
+
+def _prepare_command(study: Study) -> str:
+    return f"p2pfl-node study prepare {study.name}"
 
 
 def _find_pending_reload(study: Study, config: Config, status: Status) -> str:
@@ -202,7 +208,7 @@ def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> 
     data = config.data[name]
     uses_bundled_data = study.task.is_built_in and kind.source is None and data.source == "digits"
     if kind.runs_program and study.privacy.epsilon is not None:  # the trainer never tries such a program
-        doubts.append(f"whether the task runs on this data. To try it: p2pfl-node study prepare {study.name}")
+        doubts.append(f"whether the task runs on this data. To try it: {_prepare_command(study)}")
     elif kind.source != "table" and not uses_bundled_data:
         doubts.append("whether the task runs on this data. A dry run follows the approval")
     elif find_budget(name, config.data) is not None:

@@ -1,16 +1,20 @@
-"""The requests that a node submits without an operator: approvals, and the end of a study that can't continue."""
+"""The requests that a node submits without an operator: approvals, and what a study needs if it can't continue."""
 
 import hashlib
-from collections.abc import Callable, Collection, Iterable, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Set
 
-from appliance.common.ids import Digest, Monotonic, NodeName
+from appliance.common.ids import Digest, Monotonic, NodeName, StudyName
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.rounds.participation import RoundParticipation
+from appliance.federation.rounds.work_board import WorkBoard
+from appliance.federation.studies.amendments import is_decided
+from appliance.federation.studies.revisions import Amendment
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
-from appliance.protocol.model_metadata import TRAINING_ROUND, GlobalModel
+from appliance.protocol.model_metadata import TRAINING_ROUND, GlobalModel, WallTime
 from appliance.protocol.operator_requests import (
+    SetAmendment,
     SetApproval,
     SetStudyState,
 )
@@ -35,7 +39,7 @@ def can_close_without(
 
 
 class AutoApprover:
-    """Approves every study on behalf of a site with ``studies.accept = "all"``.
+    """Approves every study and amendment on behalf of a site with ``studies.accept = "all"``.
 
     A study with a bundle is approved only with ``accept_code``, and once the bundle's digest is in ``stored``.
     A study with ``privacy.min_validation_samples`` is left to the operator.
@@ -51,21 +55,66 @@ class AutoApprover:
         self, studies: Studies, now: Monotonic, is_refused: Callable[[Digest], bool] = lambda _: False
     ) -> list[SubmitRequest]:
         """Return the request for the first missing approval that the site has not refused, if an attempt is due."""
-        for state in studies.queue():
-            if self._node in state.approvals or state.study.privacy.lowers_validation_minimum:
+        for subject, at in self._find_undecided(studies):
+            study = subject.study
+            can_accept_bundle = self._accept_code and subject.initial.bundle in self._stored
+            if study.privacy.lowers_validation_minimum or (study.task.bundle and not can_accept_bundle):
                 continue
-            can_accept_bundle = self._accept_code and state.initial.bundle in self._stored
-            if state.study.task.bundle and not can_accept_bundle:
-                continue
-            if is_refused(state.digest):
+            if is_refused(study.digest):
                 continue
 
-            if not self._retry.try_attempt(state.digest, now):
+            if not self._retry.try_attempt(study.digest, now):
                 return []
-            request_id = derive_request_id(f"{self._node} {state.digest} {state.started_at}")
-            approval = SetApproval(study=state.study.name, digest=state.digest, approves=True)
+            request_id = derive_request_id(f"{self._node} {study.digest} {at}")
+            approval = SetApproval(study=study.name, digest=study.digest, approves=True)
             return [SubmitRequest(id=request_id, change=approval)]
         return []
+
+    def _find_undecided(self, studies: Studies) -> Iterator[tuple[StudyState | Amendment, WallTime]]:
+        """Yield the open studies and the amendments on which this site has not decided, with the time of each."""
+        for state in studies.queue():
+            if self._node not in state.approvals:
+                yield state, state.revisions[-1].at
+        for state in studies.select(studies.index.with_amendments).values():
+            pending = state.amendment
+            if pending is not None and self._node in pending.undecided:
+                yield pending, pending.at
+
+
+class AmendmentApplier:
+    """Lets a decided amendment take effect if its study's round can't close, since that round would delay it for ever.
+
+    One of the sites that control the study asks.
+    """
+
+    def __init__(self, node: NodeName) -> None:
+        self._node = node
+        self._retry = Backoff(initial_s=1.0, max_s=10.0)
+
+    def poll(self, studies: Studies, board: WorkBoard, now: Monotonic) -> list[SubmitRequest]:
+        """Return the request for the first such amendment, if an attempt is due."""
+        for state in studies.select(studies.index.with_amendments).values():
+            pending = state.amendment
+            if pending is None or not is_decided(state) or not _is_stuck(state.study.name, board):
+                continue
+            live = board.membership.live_peers | {self._node}
+            if self._node != min(state.controlling_sites(board.membership.sites) & live, default=None):
+                continue
+
+            subject = f"{self._node} {pending.study.digest} {pending.at} {studies.next_round} apply"
+            if not self._retry.try_attempt(subject, now):
+                return []
+            change = SetAmendment(name=state.study.name, digest=pending.study.digest, to="apply")
+            return [SubmitRequest(id=derive_request_id(subject), change=change)]
+        return []
+
+
+def _is_stuck(study: StudyName, board: WorkBoard) -> bool:
+    """Return whether no site trains for a study's round, or that round can't close."""
+    round_ = board.rounds.get(study)
+    if round_ is None or study in board.conflicts:
+        return True
+    return round_.needs_updates and (board.is_blocked(round_) or round_.missed_deadlines > 0)
 
 
 class DisagreementReporter:

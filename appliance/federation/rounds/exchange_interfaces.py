@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol
 
+from msgspec import UNSET, UnsetType
+
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, Round, StudyName, Term
 from appliance.common.timing import TransferActivity
@@ -134,6 +136,7 @@ class FinishedUpdate:
         epsilon: the privacy budget that the study has spent at this site, including this update.
         report: this site's report on the update, once it is computed. Only if the study shares site metrics.
         question: in an analysis, what the update answers.
+        amendment: the ``amendment_digest`` of the settings with which it was trained.
     """
 
     update_id: bytes
@@ -143,6 +146,7 @@ class FinishedUpdate:
     epsilon: float = 0.0
     report: SiteReport | None = None
     question: Question | None = None
+    amendment: Digest | UnsetType = UNSET
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,11 +6,12 @@ from dataclasses import dataclass, field
 from msgspec import UNSET
 
 from appliance.common.absence_reasons import Absence
-from appliance.common.ids import Monotonic, StudyName, Version
+from appliance.common.ids import Digest, Monotonic, StudyName, Version
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import Interruption
 from appliance.federation.rounds.participant_state import FAILURE_RETRY_S
 from appliance.federation.studies.round_plan import RoundPlan
+from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.study import Study
 
 PERCENT_STEP = 10
@@ -62,6 +63,10 @@ class Job:
         """Whether the site is still changing over from another study."""
         return self.is_switch and not self.has_begun
 
+    def is_for(self, study: Study, head: GlobalModel | None) -> bool:
+        """Return whether the job belongs to the round with these settings that follows this entry."""
+        return self.plan.head == head and self.plan.study.digest == study.digest
+
     def is_advancing(self, now: Monotonic) -> bool:
         """Return whether the work has advanced within a deadline. A shorter period could show the single steps."""
         rounds = self.plan.study.rounds
@@ -84,6 +89,7 @@ class JobHistory:
         retry: the backoff for retrying a failed job.
         failure: what other members learn of the latest failure.
         failed_version: the version of the base model at the latest failure.
+        settings: the digest of the study's settings at the latest failure; None before the first.
         stalls: how often a job has given way because it did not advance. Each time doubles the limit for the next.
         deferred_until: the time until which other studies come first after that.
     """
@@ -91,6 +97,7 @@ class JobHistory:
     retry: Backoff = field(default_factory=lambda: Backoff(initial_s=FAILURE_RETRY_S, max_s=60.0))
     failure: Absence = "task"
     failed_version: Version = 0
+    settings: Digest | None = None
     stalls: int = 0
     deferred_until: float = -math.inf
 

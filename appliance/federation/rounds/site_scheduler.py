@@ -183,6 +183,7 @@ class SiteScheduler:
             history.retry.record_attempt(now)
             if job is not None and job.plan.head is not None:
                 history.failed_version = job.plan.head.version
+                history.settings = job.plan.study.digest
 
     def on_stopped(self, study: StudyName, now: Monotonic) -> None:
         """Free the slot of a study's job."""
@@ -242,7 +243,8 @@ class SiteScheduler:
         for name in list(self.histories):
             state = studies.by_name.get(name)
             is_running = state is not None and state.state == "open" and state.lineage.head is not None
-            if not is_running or name in self.unready_studies:
+            is_amended = state is not None and self.histories[name].settings not in (None, state.digest)
+            if not is_running or is_amended or name in self.unready_studies:
                 del self.histories[name]
 
         stay = self.stay
@@ -272,7 +274,7 @@ class SiteScheduler:
 
     def _find_interruption(self, job: Job, studies: Studies) -> Interruption | None:
         state = studies.by_name.get(job.study)
-        if state is None or state.state == "finished" or state.lineage.head != job.plan.head:
+        if state is None or state.state == "finished" or not job.is_for(state.study, state.lineage.head):
             return Interruption.STOP
         if not state.approvals.get(self._node):
             return Interruption.STOP

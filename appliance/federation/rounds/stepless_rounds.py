@@ -25,9 +25,9 @@ PAUSE_DELAY_S = 5.0
 
 @dataclass(slots=True)
 class _Attempts:
-    """A site's attempts without a step on one model. A round's number changes if other studies commit."""
+    """A site's attempts without a step on one model, with one revision. Other studies change a round's number."""
 
-    base: tuple[Version, Digest]
+    base: tuple[Version, Digest, Digest]
     count: int = 0
     ended_at: float = 0.0
     is_repeat_due: bool = False
@@ -121,5 +121,5 @@ class SteplessRounds:
         return attempts
 
 
-def _base_of(plan: RoundPlan) -> tuple[Version, Digest]:
-    return plan.version(is_rollback=False), plan.base
+def _base_of(plan: RoundPlan) -> tuple[Version, Digest, Digest]:
+    return plan.version(is_rollback=False), plan.base, plan.study.digest

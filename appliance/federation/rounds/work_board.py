@@ -79,7 +79,7 @@ class WorkBoard:
         previous = self.rounds.get(name)
         if previous is not None and self._states[name].started_at != state.started_at:
             previous = None
-        if previous is not None and previous.plan.head == plan.head:
+        if previous is not None and previous.plan.head == plan.head and previous.plan.study.digest == state.digest:
             previous.plan = plan
             return previous
 

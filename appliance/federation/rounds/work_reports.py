@@ -86,14 +86,15 @@ class WorkReporter:
             if head is None:
                 continue
 
-            work = StudyWork(after=head.round, ends_wait=self._ended_waits.get(round_.study) is round_)
+            default = StudyWork(after=head.round, amendment=round_.plan.study.amendment_digest)
+            work = replace(default, ends_wait=self._ended_waits.get(round_.study) is round_)
             if round_ in own_rounds:
                 work = self._describe(work, round_, now)
             elif self._is_approval_inherited(round_.study):
                 work = replace(work, absence="approval")
             elif round_.plan.masked_sum is not None:  # nothing changes while the round's sum is unmasked
                 work = self._sent_work(round_.study, default=work)
-            if work != StudyWork(after=head.round):
+            if work != default:
                 studies[round_.study] = work
 
         analysis = None if scheduler.analysis is None else scheduler.analysis.study
@@ -136,7 +137,7 @@ class WorkReporter:
         job = self._scheduler.find_job(round_.study)
         if job is None:
             return self._describe_wait(work, round_)
-        if job.plan.head != plan.head:
+        if not job.is_for(plan.study, plan.head):
             return work  # it is being stopped
         if job.is_loading:
             work = replace(work, state="queued")

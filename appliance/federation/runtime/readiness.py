@@ -157,7 +157,7 @@ class Readiness:
     def on_work(self, order: WorkOrder, result: DryRunResult) -> None:
         """Record that work has made progress, or has failed."""
         study = self.studies.get(start_id(order.study.first_digest, order.started_at))
-        if study is None:
+        if study is None or study.order.study.digest != order.study.digest:
             return
 
         if study.is_finished:

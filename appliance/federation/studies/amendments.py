@@ -13,7 +13,13 @@ from appliance.common.ids import NodeName, Round
 from appliance.federation.studies.revisions import Amendment, Amendments, Revision, Undo
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
-from appliance.protocol.amendment_rules import changes_code, find_change_error, find_model_error, find_unamendable_error
+from appliance.protocol.amendment_rules import (
+    changes_code,
+    find_change_error,
+    find_model_error,
+    find_unamendable_error,
+    has_bundled_script,
+)
 from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.model_metadata import WallTime
 from appliance.protocol.operator_requests import AmendStudy, SetAmendment, SetApproval
@@ -58,8 +64,8 @@ def find_proposal_error(state: StudyState, by: NodeName, change: AmendStudy) -> 
     """Return why an amendment can't become pending; otherwise an empty string."""
     if error := find_settings_error(state, by, change.study) or find_model_error(state.initial, change.first):
         return error
-    if change.first != state.initial and not changes_code(state.study, change.study):
-        return "the amendment describes other code than its settings have"
+    if change.first != state.initial and not has_bundled_script(state.study):
+        return "only the description of a bundled script can change"
     return ""
 
 

@@ -24,6 +24,7 @@ class StudyIndex:
         unfinished: the open and paused studies, in that order.
         finished: the other studies, in that order.
         with_variants: the studies whose variants a site has approved, at present or earlier, in that order.
+        with_amendments: the studies that have a pending amendment, in that order.
         bundles: the digests of the archives with the studies' code.
         finished_bases: the latest model of each finished study, or else its initial model.
         unused_initials: the initial models of the studies that finished before they committed a model.
@@ -37,6 +38,7 @@ class StudyIndex:
         self.unfinished = tuple(name for name, state in studies.items() if state.state != "finished")
         self.finished = tuple(state for state in studies.values() if state.state == "finished")
         self.with_variants = tuple(name for name, state in studies.items() if _has_variant_terms(state))
+        self.with_amendments = tuple(name for name, state in studies.items() if state.amendment is not None)
         self.bundles = frozenset(archive for state in studies.values() for archive in _find_archives(state))
 
         self._begun = [state for state in self.finished if state.lineage.head is not None]
@@ -76,10 +78,7 @@ class StudyIndex:
 
 def _find_archives(state: StudyState) -> list[Digest]:
     """Return the archives with the code of a study's revisions, and of its pending amendment."""
-    initials = [revision.initial for revision in state.revisions]
-    if state.amendment is not None:
-        initials.append(state.amendment.initial)
-    return [initial.bundle for initial in initials if initial.bundle]
+    return [revision.initial.bundle for revision in state.revisions_and_amendment if revision.initial.bundle]
 
 
 def _has_variant_terms(state: StudyState) -> bool:

@@ -194,6 +194,11 @@ class StudyState:
             return revisions
         return (Revision(study=self.study, initial=self.initial, by=self.started_by, at=self.started_at),)
 
+    @property
+    def revisions_and_amendment(self) -> tuple[Revision | Amendment, ...]:
+        """The study's revisions, followed by its pending amendment if it has one."""
+        return self.revisions if self.amendment is None else (*self.revisions, self.amendment)
+
     def study_in(self, round_: Round) -> Study:
         """Return the settings of the entry with this round number."""
         for revision in reversed(self.progress.amendments.revisions):

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
 from typing import Any, Literal, assert_never
 
@@ -60,6 +60,7 @@ def admin_routes(backend: BackendSlot, state: Path = Path()) -> list[web.RouteDe
         web.post("/v1/models", functools.partial(_upload_model, backend)),
         web.post("/v1/studies", functools.partial(_start_study, backend)),
         web.post("/v1/studies/{study}/end-wait", functools.partial(_end_wait, backend)),
+        web.post("/v1/amendments", functools.partial(_amend_study, backend)),
         web.post("/v1/proposals", functools.partial(_propose_study, backend)),
         web.delete("/v1/proposals/{study}", functools.partial(_remove_proposal, backend)),
         web.post("/v1/requests", functools.partial(_submit_request, backend)),
@@ -141,16 +142,30 @@ async def _parse_study(request: web.Request) -> tuple[Study, Digest | None, Dige
 async def _start_study(backend: BackendSlot, request: web.Request) -> web.Response:
     study, initial, bundle = await _parse_study(request)
     async with _audited(request, f"starts the study {study.name} ({study.digest})"):
-        start = asyncio.create_task(backend.node.start_study(study, initial, bundle))
-        try:
-            while not start.done():
-                if request.transport is None:  # the operator has given up, and a preparation blocks the site's training
-                    backend.node.cancel_preparation(study)
-                await asyncio.wait([start], timeout=_DISCONNECT_POLL_S)
-            start.result()
-        finally:
-            start.cancel()
+        await _run_while_connected(backend.node.start_study(study, initial, bundle), backend.node, study, request)
     return web.Response(status=204)
+
+
+async def _amend_study(backend: BackendSlot, request: web.Request) -> web.Response:
+    study, _, bundle = await _parse_study(request)
+    async with _audited(request, f"amends the study {study.name} ({study.digest})"):
+        await _run_while_connected(backend.node.amend_study(study, bundle), backend.node, study, request)
+    return web.Response(status=204)
+
+
+async def _run_while_connected(
+    work: Coroutine[Any, Any, None], node: NodeBackend, study: Study, request: web.Request
+) -> None:
+    """Run work for which the trainer may have to prepare a study. Raises the work's error."""
+    task = asyncio.create_task(work)
+    try:
+        while not task.done():
+            if request.transport is None:  # the operator has given up, and a preparation blocks the site's training
+                node.cancel_preparation(study)
+            await asyncio.wait([task], timeout=_DISCONNECT_POLL_S)
+        task.result()
+    finally:
+        task.cancel()
 
 
 async def _propose_study(backend: BackendSlot, request: web.Request) -> web.Response:

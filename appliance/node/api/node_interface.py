@@ -73,6 +73,9 @@ class NodeBackend(Protocol):
         Raises OperatorError.
         """
 
+    async def amend_study(self, amended: Study, bundle: Digest | None = None) -> None:
+        """Propose an amendment, with the digest of its uploaded code. Raises OperatorError."""
+
     async def propose_study(self, study: Study, initial: Digest | None, bundle: Digest | None, user: str) -> None:
         """Like ``start_study``, but keep the study at this node until this site approves it. Raises OperatorError."""
 

@@ -105,8 +105,9 @@ class BundleHandler(Handler):
         states = [(self._models, state) for state in self._core.studies.by_name.values()]
         states += [(item.models, item.state) for item in self._archive.by_name(self._core.studies).values()]
         for store, state in states:
-            if state.study.task.bundle == digest and state.initial.bundle:
-                yield store, state.initial.bundle
+            for revision in state.revisions_and_amendment:
+                if revision.study.task.bundle == digest and revision.initial.bundle:
+                    yield store, revision.initial.bundle
 
     def location(self, digest: Digest, file: int, line: int) -> str:
         """Describe the location in a bundle at which a site reports a failure; "" if the bundle or line is unknown."""

@@ -2,13 +2,15 @@
 
 import contextlib
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
+from msgspec import UnsetType
 from msgspec.structs import replace
 
 from appliance.common.errors import ApplianceError, OperatorError, StateError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, NodeName
 from appliance.consent.code_origins import (
     ORIGINS_FILE,
     CodeOrigin,
@@ -28,6 +30,14 @@ from appliance.system.files import quarantine
 RETRY_INTERVAL_S = 10.0
 
 log = logging.getLogger(__name__)
+
+
+class _Code(NamedTuple):
+    """The code of a study's settings, with its ``task.bundle`` and that bundle's archive."""
+
+    origin: CodeOrigin
+    bundle: Digest | UnsetType
+    archive: Digest | UnsetType
 
 
 class CodeOriginHandler(Handler):
@@ -59,11 +69,8 @@ class CodeOriginHandler(Handler):
         if inputs == self._recorded_inputs or self._clock() < self._retry_at:
             return
 
-        studies = self._core.studies.by_name.values()
-        with_code = [state for state in studies if state.study.task.code_digest]
-        current = {
-            (state.digest, state.started_by, self._is_refused(state), self._has_bundle(state)) for state in with_code
-        }
+        with_code = [code for state in self._core.studies.by_name.values() for code in self._find_code(state)]
+        current = {(code.origin, self._has_bundle(code)) for code in with_code}
         try:
             if (current, proposals) != self._recorded_facts:
                 self._record(with_code, proposals)
@@ -74,17 +81,26 @@ class CodeOriginHandler(Handler):
             self._recorded_facts = current, proposals
             self._recorded_inputs = inputs
 
-    def _is_refused(self, state: StudyState) -> bool:
-        return state.approvals.get(self._core.node) is False
+    def _find_code(self, state: StudyState) -> Iterator[_Code]:
+        """Yield the code of each of a study's revisions, and of its pending amendment."""
+        node = self._core.node
+        authors: dict[Digest | None, NodeName] = {}
+        for revision in state.revisions_and_amendment:
+            study = revision.study
+            by = authors.setdefault(study.task.code_digest, revision.by)  # other rounds or sites make no author
+            approvals = revision.approvals if revision is state.amendment else state.approvals
+            is_refused = approvals.get(node) is False
+            if origin := CodeOrigin.of_study(study, by=by, is_own=by == node, is_refused=is_refused, is_listed=True):
+                yield _Code(origin=origin, bundle=study.task.bundle, archive=revision.initial.bundle)
 
-    def _has_bundle(self, state: StudyState) -> bool:
-        return state.initial.bundle in self._core.stored
+    def _has_bundle(self, code: _Code) -> bool:
+        return code.archive in self._core.stored
 
-    def _find_sources(self, state: StudyState) -> Digest | None:
+    def _find_sources(self, code: _Code) -> Digest | None:
         """Return the digest of the sources in a study's bundle; None if this node has no valid bundle for it."""
-        if state.study.task.bundle and self._has_bundle(state):
+        if code.bundle and self._has_bundle(code):
             with contextlib.suppress(OperatorError):  # an invalid bundle can't be written for a review either
-                bundle = self._read_bundle(state.study.task.bundle)
+                bundle = self._read_bundle(code.bundle)
                 return sources_digest(bundle)
         return None
 
@@ -100,24 +116,15 @@ class CodeOriginHandler(Handler):
                     return replace(origin, sources=sources_digest(bundle))
         return origin
 
-    def _record(self, studies: list[StudyState], proposals: list[Proposal]) -> None:
+    def _record(self, codes: list[_Code], proposals: list[Proposal]) -> None:
         origins = {origin.study: replace(origin, is_listed=False) for origin in self._read()}
         for proposed in filter(None, map(self._proposal_origin, proposals)):
             origins[proposed.study] = proposed
-        for state in studies:
-            origin = CodeOrigin.of_study(
-                state.study,
-                by=state.started_by,
-                is_own=state.started_by == self._core.node,
-                is_refused=self._is_refused(state),
-                is_listed=True,
-            )
-            if origin is None:
-                continue
-
+        for code in codes:
+            origin = code.origin
             # Move the study to the end of the dict, so that the record's size limit drops only deleted studies.
             recorded = origins.pop(origin.study, origin)
-            sources = recorded.sources or self._find_sources(state)
+            sources = recorded.sources or self._find_sources(code)
             origins[origin.study] = replace(origin, sources=sources)
 
         if not origins:

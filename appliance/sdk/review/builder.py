@@ -5,8 +5,11 @@ from collections.abc import Iterable, Iterator
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, short_digest
 from appliance.common.invisible_characters import escape_invisible
+from appliance.protocol.amendment_rules import find_change_error
 from appliance.protocol.study import Study
+from appliance.sdk.amendments import find_previous
 from appliance.sdk.review.analysis import analysis_risks, shared_totals
+from appliance.sdk.review.changes import describe_changes, describe_effect
 from appliance.sdk.review.code import code_risks, describe_failure, describe_packages, describe_task, script_rules
 from appliance.sdk.review.cohort import cohort_risks, table_topics
 from appliance.sdk.review.exposure import exposure_risks
@@ -15,7 +18,7 @@ from appliance.sdk.review.risks import privacy_risks, result_risks, validation_m
 from appliance.sdk.review.shared_data import shared_data
 from appliance.sdk.review.sites import NOT_APPROVED, describe_decision, find_decision, site_topics
 from appliance.sdk.review.summary import shorten, summarize
-from appliance.sdk.views.review import ReviewCommand, ReviewSection, SectionKey, StudyReview, Topic
+from appliance.sdk.views.review import UNUSUAL_HEADING, ReviewCommand, ReviewSection, SectionKey, StudyReview, Topic
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import render_study
@@ -53,7 +56,29 @@ def build_review(
         sections=[section for section in sections if section.topics],
         commands=list(_commands(details, site)),
         is_open=_is_open(details, site),
+        changes=_escape(_changes(details, site)),
     )
+
+
+def _changes(details: StudyDetails, site: NodeName) -> Iterator[Topic]:
+    """Yield what a pending amendment changes, also for a site that it removes."""
+    pending = details.view.amendment
+    if details.amended is None or pending is None:
+        return
+
+    current = find_previous(details) if details.is_amendment else details.study
+    if current is None:
+        return
+    yield Topic("amendment", [f"Proposed by {pending.by}: {pending.text}."])
+    yield from describe_changes(current, details.amended)
+    if error := find_change_error(current, details.amended):
+        yield Topic(UNUSUAL_HEADING, [f"It changes more than an amendment may: {error}."])
+        return
+
+    effect = [describe_effect(current, details.amended)]
+    if details.is_amendment and not current.includes(site):
+        effect.append("This site is new to the study, so review all of it.")
+    yield Topic("effect", effect)
 
 
 def _section(key: SectionKey, title: str, topics: Iterable[Topic]) -> ReviewSection:
@@ -183,6 +208,8 @@ def _commands(details: StudyDetails, site: NodeName) -> Iterator[ReviewCommand]:
         yield ReviewCommand(purpose="to read its code", command=f"p2pfl-node study code {name}")
 
     refuse = f"p2pfl-node study refuse {name}"
+    if details.is_amendment:
+        refuse += " --amendment"
     withdrawal = ReviewCommand(purpose="to withdraw this site's approval", command=refuse)
     if not _is_open(details, site):
         if find_decision(details, site) == "approved":  # an approval outlasts its study

@@ -39,7 +39,7 @@ def describe_decision(details: StudyDetails, site: NodeName) -> str:
         has_missed_it = view.state == "finished" and site in view.sites
         return "This site has not approved it." if has_missed_it else ""
 
-    text = f"This site has {decision} it"
+    text = f"This site has {decision} {'the amendment' if details.is_amendment else 'it'}"
     if decision == "approved" and site in view.variant_sites:
         text += " as a variant"
     terms = details.terms.get(site)

@@ -41,6 +41,7 @@ class StudyReview(Struct, frozen=True, kw_only=True):
         digest, settings: the digest to which an approval is bound, and the study file that has this digest.
         commands: what the site's operator can do about the study.
         is_open: whether the site can still approve or refuse the study.
+        changes: what the pending amendment changes, if the review is about one. It comes first.
         summary: what is needed to decide. The section ``overview`` has the whole of each topic that is cut short.
     """
 
@@ -53,3 +54,4 @@ class StudyReview(Struct, frozen=True, kw_only=True):
     is_open: bool
     summary: list[Topic] = []
     decision: str = ""
+    changes: list[Topic] = []

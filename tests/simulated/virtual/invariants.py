@@ -183,15 +183,19 @@ class Invariants:
     def _check_sum(self, masked_sum: MaskedSum, studies: Studies, index: Index) -> None:
         """Check that all sums on a base model have the same sites: their difference would reveal one site's data.
 
-        A later sum lacks exactly the sites that the log shows to refuse the study or, if it started
-        before protocol 3, to be removed.
+        A later sum lacks exactly the sites that the log shows to refuse the study or to be amended out of it or, if
+        it started before protocol 3, to be removed. An extension's updates do not repeat the final evaluation's sum.
         """
         state, members = studies.by_name[masked_sum.study], self._sites_at(index)
         key = masked_sum.study, state.started_by, state.started_at
+        final = state.lineage.last_entry
+        if final.is_tally and state.lineage.head.rolled_back_to is None:
+            self._sum_members.pop((key, masked_sum.base), None)
         sites = self._sum_members.setdefault((key, masked_sum.base), masked_sum.members)
         if sites is not masked_sum.members:
             remaining = [site for site in sites if site in members or state.initial_sites]
             sites = tuple(site for site in remaining if state.approvals.get(site) is not False)
+            sites = tuple(filter(state.study.includes, sites))
         if not state.study.kind.has_model:
             first = tuple(sorted(state.initial_sites or members))
             sites = self._sum_members.setdefault((key, ""), first)
@@ -234,11 +238,12 @@ class Invariants:
             self._check_rollback(lineage, model, model.rolled_back_to)
         elif model.version:
             self._cluster.observer.check_model_inputs(model)
-            rounds, min_updates = state.study.rounds, state.study.aggregation.min_updates
+            study = state.study_in(model.round)
+            rounds, min_updates = study.rounds, study.aggregation.min_updates
             majority = self._majority_at_sum.get(model.roster, self._cluster.majority)
-            majority -= (len(state.study.validation_sites) + 1) // 2
-            if state.initial_sites:  # no change of the members affects it
-                majority = len(state.study.training_sites(state.initial_sites)) // 2 + 1
+            majority -= (len(study.validation_sites) + 1) // 2
+            if initial_sites := study.privacy.sites or state.progress.members:  # no change of the members affects it
+                majority = len(study.training_sites(initial_sites)) // 2 + 1
             quorum = len(state.fixed_sites) or max(rounds.quorum or majority, min_updates)
             assert model.updates >= quorum, f"round {model.round} closed with {model.updates} updates of {quorum}"
         else:

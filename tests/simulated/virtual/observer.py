@@ -103,6 +103,7 @@ class Observer:
     approvals: set[tuple[NodeName, Digest]] = field(default_factory=set)
     deliveries: list[Delivered] = field(default_factory=list)
     sums: dict[tuple[Round, Digest], bytes] = field(default_factory=dict)
+    _settings: dict[NodeName, dict[StudyName, Digest]] = field(default_factory=dict)
     _unmasked_models: dict[bytes, Digest] = field(default_factory=dict)
     _masked: dict[bytes, dict[NodeName, bytes]] = field(default_factory=dict)
     _envelopes: dict[bytes, NodeName] = field(default_factory=dict)
@@ -132,6 +133,7 @@ class Observer:
         accepts_all = node._config.studies.accept == "all"
         store = jobs.store_update
         has_ended = node._core._has_ended_here
+        settings = self._settings.setdefault(name, {})
         batch_seconds: dict[StudyName, float] = {}
         runs: dict[StudyName, tuple[Round, Digest]] = {}
         interrupted_at: dict[object, float] = {}
@@ -145,6 +147,8 @@ class Observer:
             job = max(earlier, default=order.round), order.base
             runs[order.study.name] = job
             is_new = self.finished.get(name, {}).get(order.study.name) != job
+            is_new = is_new or settings.get(order.study.name) != order.study.digest  # an amendment replaces the round
+            settings[order.study.name] = order.study.digest
             self._expect(is_new, f"invariant 5: {name} repeats a finished training run: {job}")
             self.trained.append((name, order.round, order.base))
             self.starting = order

@@ -44,7 +44,7 @@ def _node(cluster: Cluster, name: NodeName):
     return cluster[name]
 
 
-async def _run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[object, object, None]) -> None:
+async def run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[object, object, None]) -> None:
     """Run a request in a node's context. Raises OperatorError if it fails or the node exits meanwhile."""
     process = cluster.processes[name]
     assert process.task is not None
@@ -58,7 +58,7 @@ async def _run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[obje
 
 async def submit_request(cluster: Cluster, name: NodeName, request: Request) -> None:
     """Submit a request for the leader at any node. Raises OperatorError."""
-    await _run_at_node(cluster, name, _node(cluster, name).submit_request(request))
+    await run_at_node(cluster, name, _node(cluster, name).submit_request(request))
 
 
 def controlling_site(cluster: Cluster, study: StudyName, random: Random) -> NodeName:
@@ -96,13 +96,13 @@ def submit_in_background(cluster: Cluster, description: str, request: Coroutine[
 
 async def start(cluster: Cluster, name: NodeName, study: Study, initial: Digest | None = None) -> None:
     """Start a study at a site, which implies that site's approval. Raises OperatorError."""
-    _allow(cluster, name, study)
-    await _run_at_node(cluster, name, _node(cluster, name).start_study(study, initial))
+    allow(cluster, name, study)
+    await run_at_node(cluster, name, _node(cluster, name).start_study(study, initial))
 
 
 async def propose(cluster: Cluster, name: NodeName, study: Study) -> None:
     """Propose a study at a site, without approving it. Raises OperatorError."""
-    await _run_at_node(cluster, name, _node(cluster, name).propose_study(study, None, None, "its analyst"))
+    await run_at_node(cluster, name, _node(cluster, name).propose_study(study, None, None, "its analyst"))
 
 
 async def read_evidence(cluster: Cluster, name: NodeName, study: StudyName) -> bytes:
@@ -116,7 +116,7 @@ async def set_approval(
     definition = next((each.study for each in _node(cluster, name).studies() if each.study.name == study), None)
     if definition is None:
         raise OperatorError(f"there is no study {study}")
-    (_allow if approves else _forbid)(cluster, name, definition)
+    (allow if approves else forbid)(cluster, name, definition)
     decision = SetApproval(study, definition.digest, approves)
     if not allows_repeat:
         await submit_request(cluster, name, decision)
@@ -130,11 +130,11 @@ def _approvals(cluster: Cluster, name: NodeName) -> Approvals:
     return Approvals(cluster.folder / "c" / name, "ask")
 
 
-def _allow(cluster: Cluster, name: NodeName, study: Study) -> None:
+def allow(cluster: Cluster, name: NodeName, study: Study) -> None:
     cluster.observer.approvals.add((name, study.digest))
     _approvals(cluster, name).add(study, "its operator")
 
 
-def _forbid(cluster: Cluster, name: NodeName, study: Study) -> None:
+def forbid(cluster: Cluster, name: NodeName, study: Study) -> None:
     _approvals(cluster, name).remove(study)
     cluster.observer.approvals.discard((name, study.digest))

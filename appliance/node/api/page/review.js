@@ -93,6 +93,7 @@ export function reviewCards(study) {
     "div",
     { id: "review" },
     entry.error && pending(entry),
+    review.changes.length > 0 && card({ id: "review-changes", title: "Changes" }, topicList(review.changes)),
     card({ id: "review-summary", title: "Summary" }, topicList(review.summary)),
     decisionCard(review),
     detailsCard(review),
