@@ -45,6 +45,9 @@ _MAX_REPORTED_GAPS = 5
 _MAX_ERROR_CHARS = 300
 _BUDGET_TOLERANCE = 1.001
 """The factor by which a reported epsilon may exceed the privacy budget."""
+_AMENDABLE_TASK_KEYS = ("bundle", "packages", "requirements")
+_AMENDABLE_OPTIONS = ("script", "arguments")
+_AMENDABLE_MODEL_KEYS = ("task", "metrics", "bundle", "has_own_loop")
 _MERGE_REMEDY = "ask other members for their files, and add them with --merge"
 _OTHER_CA_REMEDY = " under this CA (if it was replaced, add the other one with --trust)"
 ABSENCE_TEXTS = {
@@ -1260,21 +1263,304 @@ class Lineage:
         require(message, ok=not self._gaps)
 
 
+def _without(fields: Json, keys: Collection[str]) -> Json:
+    return {key: value for key, value in fields.items() if key not in keys}
+
+
+def _encode(value: object) -> str:
+    """Return a text that, unlike ``==``, tells true from 1."""
+    return json.dumps(value, sort_keys=True)
+
+
+def _has_bundled_script(study: Json) -> bool:
+    return study["task"]["name"] == "script" and bool(study["task"].get("bundle"))
+
+
+def _fixed_settings(study: Json) -> str:
+    """Return the settings that all revisions of a study must share."""
+    fixed = _without(study, ("description", "amends"))
+    fixed["rounds"] = _without(study["rounds"], ("last", "validation_only"))
+    fixed["privacy"] = _without(study["privacy"], ("sites",))
+    if _has_bundled_script(study):
+        fixed["task"] = _without(study["task"], _AMENDABLE_TASK_KEYS)
+        fixed["task"]["options"] = _without(study["task"]["options"], _AMENDABLE_OPTIONS)
+        fixed["task"]["bundle"] = True
+    return _encode(fixed)
+
+
+def is_allowed_change(before: Json, after: Json) -> bool:
+    """Return whether an amendment may replace these settings. It repeats ``appliance.protocol.amendment_rules``."""
+    task = before["task"]
+    if task.get("kind") == "analysis" or task["name"] == "flower" or before["privacy"]["epsilon"] is not None:
+        return False
+    if 0 in (before["rounds"]["last"], after["rounds"]["last"]):  # an evaluation
+        return False
+    if after["amends"].get("reset") and not _has_bundled_script(before):
+        return False
+
+    sites = after["privacy"].get("sites")
+    if before["privacy"].get("sites") and not sites:
+        return False
+    validation_only = [site for site in before["rounds"].get("validation_only", ()) if not sites or site in sites]
+    if after["rounds"].get("validation_only", []) != validation_only:
+        return False
+    return _fixed_settings(before) == _fixed_settings(after)
+
+
+class Revision:
+    """A study's settings, with the sites' signed decisions on them.
+
+    Attributes:
+        origin: how the settings came about, for the report.
+        initial_models: the signed descriptions of the model. Only a file without a root of trust can have several.
+        asked: the sites whose decisions an amendment waits for.
+        decisions: each site's latest decision: approval (True) or refusal (False).
+        recent_approvers: the sites that have approved at some time since the last version. A site's update may already
+            be in the round during which it refuses.
+        versions: the first and the last version that were committed with these settings; empty if none was.
+    """
+
+    def __init__(self, text: str, origin: str) -> None:
+        self.text = text
+        self.study = json.loads(text, object_pairs_hook=reject_duplicate_keys)
+        self.digest = digest_of(text.encode())
+        self.number: int = self.study.get("amends", {}).get("revision", 1)
+        self.sites: list[str] = self.study.get("privacy", {}).get("sites", [])
+        self.origin = origin
+        self.is_withdrawal = False
+        self.initial_models: list[Json] = []
+        self.asked: Collection[str] = ()
+        self.decisions: dict[str, bool] = {}
+        self.ever_approved: set[str] = set()
+        self.recent_approvers: set[str] = set()
+        self.versions: tuple[int, ...] = ()
+
+    def decide(self, site: str, *, approves: bool) -> None:
+        """Record a site's approval or refusal."""
+        if self.decisions.get(site):
+            self.recent_approvers.add(site)
+        self.decisions[site] = approves
+        if approves:
+            self.ever_approved.add(site)
+
+    def restore(self, origin: str) -> "Revision":
+        """Return these settings and decisions as a later revision, to which a withdrawal returns."""
+        restored = Revision(self.text, origin)
+        restored.is_withdrawal = True
+        restored.initial_models = self.initial_models
+        restored.decisions = dict(self.decisions)
+        restored.ever_approved = {site for site, approves in self.decisions.items() if approves}
+        return restored
+
+    def describe(self) -> str:
+        """Describe the revision's digest, origin and decisions."""
+        refusing = {site for site, approves in self.decisions.items() if not approves}
+        if self.sites:
+            refusing.intersection_update(self.sites)
+        groups = {
+            "approved by": self.ever_approved,
+            "later left by": refusing & self.ever_approved,
+            "refused by": refusing - self.ever_approved,
+        }
+
+        parts = [f"revision {self.number}: {self.digest}", self.origin]
+        parts += [f"{verb} {', '.join(sorted(sites))}" for verb, sites in groups.items() if sites]
+        return "; ".join(parts)
+
+
+class RevisionChain:
+    """Verifies a study's amendments, and follows which revision is in force.
+
+    No entry marks the moment at which an amendment takes effect, because that depends on pauses and sums, which the
+    file omits. An amendment is therefore pending here until a signed entry builds on it.
+
+    Attributes:
+        revisions: the settings that have been in force, oldest first.
+        discarded: the amendments that were withdrawn or replaced before any version, each with its fate.
+        refusing: the sites that have refused any revision at any time.
+    """
+
+    def __init__(self, study: str, amendments: Iterable[str]) -> None:
+        self.revisions = [Revision(study, origin="as started")]
+        self.pending: Revision | None = None
+        self.discarded: list[tuple[Revision, str]] = []
+        self.refusing: set[str] = set()
+
+        # A signed request has the settings in msgpack, but their digest is that of the JSON text.
+        self._texts = {text: json.loads(text, object_pairs_hook=reject_duplicate_keys) for text in amendments}
+        self._digests = {self.current.digest}
+        self._leaving: set[str] = set()
+        self._final_digest = ""
+
+    @property
+    def current(self) -> Revision:
+        """The latest revision that is known to be in force."""
+        return self.revisions[-1]
+
+    def select(self, digest: str, subject: str, voters: Collection[str]) -> Revision:
+        """Return the revision that an entry builds on. Raises VerificationError unless it can be in force."""
+        pending = self.pending
+        if pending is not None and digest == pending.digest:
+            undecided = set(pending.asked).intersection(voters) - pending.decisions.keys() - self.refusing
+            message = f"{subject}: the decision of {', '.join(sorted(undecided))} on revision {pending.number}"
+            require(f"{message} is missing; {_MERGE_REMEDY}", ok=not undecided)
+            self.revisions.append(pending)
+            self.pending = None
+            self._leaving.clear()
+
+        self._require_known(digest, subject)
+        require(f"{subject} belongs to a revision that was not in force", ok=digest == self.current.digest)
+        return self.current
+
+    def _require_known(self, digest: str, subject: str) -> None:
+        message = f"{subject} belongs to another study of this name"
+        if self._texts:
+            message += f", or the signed amendment is missing before it; {_MERGE_REMEDY}"
+        require(message, ok=digest in self._digests)
+
+    def on_proposal(self, subject: str, site: str, change: Json, voters: Collection[str]) -> None:
+        """Verify a signed amendment, and make it the pending one."""
+        texts = [text for text, study in self._texts.items() if study == change["study"]]
+        require(f"{subject}: the file lacks the settings of this amendment", ok=len(texts) == 1)
+        amended = Revision(texts[0], origin=f"proposed by {site} in {subject}")
+        amends = amended.study["amends"]
+        require(f"{subject} belongs to another study", ok=amends["first"] == self.revisions[0].digest)
+
+        current = self.select(amends["previous"], subject, voters)
+        require(f"{subject}: the revisions are out of order", ok=amended.number > current.number)
+        self._require_control(subject, site, voters, sites=current.sites)
+        is_allowed = is_allowed_change(current.study, amended.study)
+        require(f"{subject} changes a setting that no amendment may change", ok=is_allowed)
+        model = _without(change["first"], _AMENDABLE_MODEL_KEYS)
+        has_same_model = all(_without(initial, _AMENDABLE_MODEL_KEYS) == model for initial in current.initial_models)
+        require(f"{subject} describes another model than the study's", ok=has_same_model)
+
+        amended.initial_models = [change["first"]]
+        amended.asked = amended.sites or [member for member in change["members"] if current.decisions.get(member)]
+        for other, approves in current.decisions.items():
+            if not approves and (not current.sites or other in current.sites):
+                amended.decide(other, approves=False)
+        amended.decide(site, approves=True)  # proposing an amendment implies approving it
+
+        self._discard_pending(f"replaced in {subject}")
+        self.pending = amended
+        self._digests.add(amended.digest)
+
+    def _require_control(self, subject: str, site: str, voters: Collection[str], sites: Collection[str]) -> None:
+        """Reject a request from outside a study's sites, unless none of them is left to control the study."""
+        controlling = set(sites).intersection(voters) - self.refusing
+        may_control = site in sites or not controlling or self.current.study.get("trial")
+        require(f"{subject}: {site} is not a site of the study, so it can't amend it", ok=may_control)
+
+    def _discard_pending(self, fate: str) -> None:
+        if self.pending is not None:
+            self.discarded.append((self.pending, fate))
+        self.pending = None
+        self._leaving.clear()
+
+    def on_request(self, subject: str, site: str, change: Json, voters: Collection[str]) -> None:
+        """Verify and apply a signed request to apply or to withdraw an amendment."""
+        digest = change["digest"]
+        sites = self.current.sites
+        if sites and self.pending is not None:  # it may be in force already
+            sites = sites + self.pending.sites
+        self._require_control(subject, site, voters, sites=sites)
+        if change["to"] == "apply":
+            self.select(digest, subject, voters)
+            return
+
+        fate = f"withdrawn by {site} in {subject}"
+        self._final_digest = ""
+        if self.pending is not None and digest == self.pending.digest:
+            self._discard_pending(fate)
+            return
+
+        withdrawn = self.select(digest, subject, voters)
+        is_amendment = len(self.revisions) > 1 and not withdrawn.is_withdrawal
+        require(f"{subject} withdraws a revision that is no amendment", ok=is_amendment)
+        self._discard_pending("dropped")
+        if withdrawn.versions:
+            self.revisions.append(self.revisions[-2].restore(f"restored when revision {withdrawn.number} was {fate}"))
+        else:
+            self.discarded.append((self.revisions.pop(), fate))
+
+    def on_decision(self, subject: str, site: str, digest: str, *, approves: bool) -> Revision | None:
+        """Record a decision, and return its revision. Nodes ignore one on outdated settings: it returns None."""
+        self._require_known(digest, subject)
+        pending = self.pending
+        if pending is not None and digest == pending.digest:
+            revision = pending
+            self._leaving.discard(site)
+        elif digest == self.current.digest:
+            revision = self.current
+        else:
+            return None
+
+        revision.decide(site, approves=approves)
+        if approves:
+            return revision
+
+        self.refusing.add(site)
+        if revision is not pending:  # the site leaves the study
+            for earlier in self.revisions[:-1]:
+                earlier.decide(site, approves=False)
+            if pending is not None:
+                pending.decisions.setdefault(site, False)
+                self._leaving.add(site)
+        return revision
+
+    def on_version(self, name: str, model: Json) -> None:
+        """Record a version of the current revision."""
+        current = self.current
+        if "study_digest" in model:
+            message = f"{name} follows the final evaluation, although no amendment has extended the study"
+            require(message, ok=current.digest != self._final_digest)
+        if model.get("is_tally"):
+            self._final_digest = current.digest
+        else:
+            self._final_digest = ""
+            first_version = current.versions[0] if current.versions else model["version"]
+            current.versions = first_version, model["version"]
+
+        current.recent_approvers.clear()
+        if self.pending is not None:
+            # Only this version shows that the amendment was still pending, so that the refusals extended to it.
+            for site in self._leaving:
+                self.pending.decide(site, approves=False)
+            self.pending.recent_approvers.clear()
+        self._leaving.clear()
+
+    def lines(self) -> Iterator[str]:
+        """Yield a line for each revision and each amendment. A study without amendments has none."""
+        if len(self._digests) == 1:
+            return
+
+        for revision in self.revisions:
+            span = "no version"
+            if revision.versions:
+                span = f"versions {revision.versions[0]} to {revision.versions[1]}"
+            yield f"{revision.describe()}; {span}"
+        for revision, fate in self.discarded:
+            yield f"without effect: {revision.describe()}; {fate}"
+        if self.pending is not None:
+            yield f"without a version so far: {self.pending.describe()}"
+
+
 class Audit:
     """Replays and verifies the signed entries of one study in log order.
 
     Attributes:
-        decisions: each site's latest signed decision on the study: approval (True) or refusal (False).
+        study, digest: the study as it was started, and its digest.
         term_lines: a line for each signed note, and each approval or withdrawal of variants.
         first_index, last_index: the log indexes of the first and the last disclosed entry; 0 before any entry.
         entry_count: the number of disclosed entries.
         stale_signers: the sites that signed a request with a revoked or expired key, each with the key's deadline.
     """
 
-    def __init__(self, study: str, lineage: Lineage, unsigned_decisions: Json, *, is_anchored: bool) -> None:
-        self.study = json.loads(study, object_pairs_hook=reject_duplicate_keys)
-        self.digest = digest_of(study.encode())
-        self.decisions: dict[str, bool] = {}
+    def __init__(self, chain: RevisionChain, lineage: Lineage, unsigned_decisions: Json, *, is_anchored: bool) -> None:
+        self.chain = chain
+        self.study = chain.current.study
+        self.digest = chain.current.digest
         self.term_lines: list[str] = []
         self.first_index = 0
         self.last_index = 0
@@ -1289,19 +1575,31 @@ class Audit:
         self._expired: dict[float, str] = {}
         self._last_entry: Json = {}
         self._is_trained = False
-        self._initial_models: list[Json] = []
+        self._initial_models = chain.current.initial_models
         self._data_states: dict[str, Json] = {}
         self._changed_after: dict[str, int] = {}
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
         self._has_terms: set[str] = set()
-        self._approved_in_round: set[str] = set()
 
         self._sites: set[str] = set(self.study.get("privacy", {}).get("sites", ()))
         self._sums = 0
         self._stop_reason = ""
         self._first_sites: set[str] = set()
         self._outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        self._trainers: set[str] = set()
+
+    @property
+    def decisions(self) -> dict[str, bool]:
+        """Each site's latest signed decision on the current revision: approval (True) or refusal (False)."""
+        return self.chain.current.decisions
+
+    def confirms(self, site: str, *, approves: bool) -> bool:
+        """Return whether a signed decision supports what the exporting node says about a site."""
+        pending = self.chain.pending
+        if self.decisions.get(site) == approves:
+            return True
+        return pending is not None and pending.decisions.get(site) == approves
 
     def add(self, step: Step) -> None:
         """Verify the next entry. Several files may supply the same entry."""
@@ -1337,8 +1635,11 @@ class Audit:
 
         if entry["type"] == "Demanded":  # the wire tag of a signed request
             request, deadline = history.verify_request(index, entry)
-            if request["change"]["type"] == "ReportData":
-                self._on_data_report(index, request, deadline)
+            request_type = request["change"]["type"]
+            if request_type == "ReportData":
+                self._on_data_report(index, request, deadline, voters=history.at(index).names)
+            elif request_type in ("AmendStudy", "SetAmendment"):
+                self._on_amendment(index, request, deadline, voters=history.at(index).names)
             else:
                 self._on_request(index, request, deadline)
         else:
@@ -1356,8 +1657,7 @@ class Audit:
             self._stop_reason = f"{site} stopped it, because these sites differ: {', '.join(change['differing'])}"
             return
 
-        decides_this_study = is_decision and change["digest"] == self.digest
-        require(f"entry {index} belongs to another study", ok=is_start or decides_this_study)
+        require(f"entry {index} belongs to another study", ok=is_start or is_decision)
 
         if request["request"] in self._seen_requests:
             return  # nodes ignore replayed requests too
@@ -1374,12 +1674,13 @@ class Audit:
             self._initial_models.append(change["first"])
             self._first_sites = set(self._sites or change.get("members", ()))
 
-        if self.decisions.get(site):  # the site's update may already be in the round during which it refuses
-            self._approved_in_round.add(site)
-
         approves = is_start or change["approves"]  # starting a study implies approving it
-        self.decisions[site] = approves
-        self._record_terms(index, site, change, approves=approves)
+        digest = self.digest if is_start else change["digest"]
+        revision = self.chain.on_decision(f"entry {index}", site, digest, approves=approves)
+        if revision is None:
+            return
+
+        self._record_terms(index, site, change, revision, approves=approves)
         is_in_running_analysis = self._sums > 0 and site in self._sites
         if approves:
             self._ever_approved.add(site)
@@ -1388,7 +1689,26 @@ class Audit:
 
         self.stale_signers.add((site, deadline))  # ``add`` removes the pair again unless the deadline has passed
 
-    def _record_terms(self, index: int, site: str, change: Json, *, approves: bool) -> None:
+    def _on_amendment(self, index: int, request: Json, deadline: float, voters: list[str]) -> None:
+        """Apply a site's request to propose, apply or withdraw an amendment. ``deadline`` belongs to its key."""
+        site = request["by"]
+        change = request["change"]
+        subject = f"entry {index}"
+        if request["request"] in self._seen_requests:
+            return  # nodes ignore replayed requests too
+        self._seen_requests.add(request["request"])
+
+        if self._is_anchored:
+            message = f"the signed start of the study is missing before {subject}; {_MERGE_REMEDY}"
+            require(message, ok=self._initial_models)
+        if change["type"] == "AmendStudy":
+            self.chain.on_proposal(subject, site, change, voters)
+        else:
+            require(f"{subject} belongs to another study", ok=change["name"] == self.study["name"])
+            self.chain.on_request(subject, site, change, voters)
+        self.stale_signers.add((site, deadline))
+
+    def _record_terms(self, index: int, site: str, change: Json, revision: Revision, *, approves: bool) -> None:
         """Describe a decision that has terms, or that follows a decision with terms."""
         terms = ""
         if "variant_of" in change:
@@ -1408,13 +1728,14 @@ class Audit:
         if terms or site in self._has_terms:
             self._has_terms.add(site)
             verb = "approves" if approves else "refuses"
-            self.term_lines.append(f"entry {index}: {site} {verb} the study{terms}")
+            subject = "the study" if revision.number == 1 else f"revision {revision.number}"
+            self.term_lines.append(f"entry {index}: {site} {verb} {subject}{terms}")
 
-    def _on_data_report(self, index: int, request: Json, deadline: float) -> None:
+    def _on_data_report(self, index: int, request: Json, deadline: float, voters: list[str]) -> None:
         """Apply a site's report on the state of its data. ``deadline`` belongs to its key."""
         site = request["by"]
         report = request["change"]
-        require(f"entry {index} belongs to another study", ok=report["digest"] == self.digest)
+        self.chain.select(report["digest"], f"entry {index}", voters)
 
         previous = self._data_states.get(site, {})
         if report["state"].get("changes") != previous.get("changes"):
@@ -1441,12 +1762,11 @@ class Audit:
     def _on_version(self, model: Json, voters: list[str]) -> None:
         name = f"version {model['version']}"
         require(f"{name} belongs to another study", ok=model["study"] == self.study["name"])
-        study_digest = model.get("study_digest", self.digest)
-        require(f"{name} belongs to another study of this name", ok=study_digest == self.digest)
+        revision = self.chain.select(model.get("study_digest", self.digest), name, voters)
 
         if self._initial_models or self._is_anchored:
             require(f"the signed start of the study is missing before {name}; {_MERGE_REMEDY}", ok=self._initial_models)
-            matches_start = any(self._matches_initial_model(model, initial) for initial in self._initial_models)
+            matches_start = any(self._matches_initial_model(model, initial) for initial in revision.initial_models)
             require(f"{name} does not match the study's task or initial model", ok=matches_start)
 
         if model["updates"]:
@@ -1457,7 +1777,7 @@ class Audit:
         # secure aggregation, and after version 0 (False) without it.
         if model["updates"] and model["version"] > self._uses_secagg:
             self._is_trained = True
-        self._approved_in_round.clear()
+        self.chain.on_version(name, model)
 
     @property
     def _uses_secagg(self) -> bool:
@@ -1483,12 +1803,13 @@ class Audit:
         else:
             require(message, ok=not has_cohort)
 
-        approvals = self._unsigned_decisions | self.decisions
-        for site in self._approved_in_round:
+        revision = self.chain.current
+        approvals = self._unsigned_decisions | revision.decisions
+        for site in revision.recent_approvers:
             approvals[site] = True
 
         absent = model.get("absent", {})
-        study_sites = self.study["privacy"].get("sites", voters)
+        study_sites = revision.sites or voters
         eligible = [voter for voter in voters if voter in study_sites]
         # A round that counts all sites of the study may have the update of one that was demoted before its commit.
         counted = study_sites if model["members"] == len(study_sites) else eligible
@@ -1506,7 +1827,7 @@ class Audit:
         if same_membership and len(unapproved) > unnamed:
             require(f"{name}: the approval of {', '.join(unapproved)} is missing", ok=not unapproved)
 
-        has_enough_approvals = model["updates"] <= len(self._ever_approved)
+        has_enough_approvals = model["updates"] <= len(revision.ever_approved)
         if self._is_anchored:
             require(f"{name} has more updates than there are sites that approved the study", ok=has_enough_approvals)
 
@@ -1551,7 +1872,12 @@ class Audit:
     def _count_participation(self, model: Json, voters: list[str]) -> None:
         """Count a training round for its sites. An entry names the absent sites, but only counts the present sites."""
         absent = model.get("absent", {})
-        candidates = self._ever_approved.intersection(voters).difference(absent)
+        revision = self.chain.current
+        self._first_sites.update(revision.sites)
+        validation_sites = revision.study.get("rounds", {}).get("validation_only", ())
+        self._trainers.update({*voters, *absent}.difference(validation_sites))
+
+        candidates = revision.ever_approved.intersection(voters).difference(absent)
         outcome = "unknown"
         if len(candidates) == model["updates"]:
             members_not_absent = model["members"] - len(absent)
@@ -1573,8 +1899,7 @@ class Audit:
     def participation_lines(self) -> Iterator[str]:
         """Yield for each site in how many of the signed training rounds it took part."""
         for site, counts in sorted(self._outcomes.items()):
-            validation_sites = self.study.get("rounds", {}).get("validation_only", ())
-            verb = "evaluated" if site in validation_sites else "trained"
+            verb = "trained" if site in self._trainers else "evaluated"
             qualifier = "at least " if counts["unknown"] else ""
             noun = "round" if counts.total() == 1 else "rounds"
             line = f"participation: {site} {verb} in {qualifier}{counts['present']:,} of {counts.total():,} {noun}"
@@ -1894,7 +2219,9 @@ def _report_lines(
     digests = _digests_to_match(paths, headers, models)
     files = [EvidenceFile(path, header, keys) for path, header in zip(paths, headers, strict=True)]
     lineage = Lineage(unsigned_versions, retained, set(digests.values()))
-    audit = Audit(evidence["study"], lineage, unsigned_decisions, is_anchored=keys.root is not None)
+    amendments = [text for header in headers for text in header.get("amendments", ())]
+    chain = RevisionChain(evidence["study"], amendments)
+    audit = Audit(chain, lineage, unsigned_decisions, is_anchored=keys.root is not None)
 
     steps_by_file = [file.steps() for file in files]
     for step in heapq.merge(*steps_by_file, key=lambda step: step.position):
@@ -1903,7 +2230,7 @@ def _report_lines(
 
     unconfirmed_decisions = {}
     for site, approves in evidence["unsigned"]["sites"].items():
-        if audit.decisions.get(site) != approves:
+        if not audit.confirms(site, approves=approves):
             unconfirmed_decisions[site] = approves
 
     label = "verified: " if keys.root else ""
@@ -1912,6 +2239,7 @@ def _report_lines(
     yield from reported_membership(evidence.get("membership", {}))
     yield from _require_signed(unconfirmed_decisions, unsigned_versions, keys.root)
     yield from _decision_lines(audit.decisions | unconfirmed_decisions, label)
+    yield from (label + line for line in chain.lines())
     yield from (label + line for line in audit.term_lines)
     yield from audit.data_lines()
     yield from _version_lines(audit, lineage, label)

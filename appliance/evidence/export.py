@@ -16,12 +16,20 @@ from appliance.cluster.raft.messages import Entry, Hash, Index, LogPoint, Quorum
 from appliance.cluster.raft.quorum_certificates import encode_vote
 from appliance.cluster.raft.ready import CertifiedEntries
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest, NodeName, RequestId
+from appliance.common.ids import Digest, NodeName, RequestId, Round
 from appliance.evidence.store import EvidenceStore, Start, StoredEvidence, decode_audited_entry
+from appliance.federation.studies.revisions import Revision
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.members import MemberRecord, member_fingerprint
 from appliance.protocol.model_metadata import GlobalModel
-from appliance.protocol.operator_requests import ReportData, SetApproval, SetStudyState, SiteRequest
+from appliance.protocol.operator_requests import (
+    AmendStudy,
+    ReportData,
+    SetAmendment,
+    SetApproval,
+    SetStudyState,
+    SiteRequest,
+)
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.system.checksummed import Absent
@@ -39,13 +47,15 @@ class ExportRequest:
     """A copy of what the replicated state says about a study, for use on another thread.
 
     Attributes:
+        study: the study as it was started.
         lineage: the versions that are still in memory. The signed versions come from the store.
-        sites: the sites that approved (True) or refused (False) the study.
+        sites: the sites that approved (True) or refused (False) the study's current revision.
         membership: see ``report_membership``.
         certificates: the node certificates of a shared CA that the node knows (DER).
         read_version: reads the transcript of an analysis from the model store.
         totals: whether to include all totals of an analysis, and not only its result.
         end: for an archived study, the log index at which it ends. Later entries of this name belong to another study.
+        amendments: the revisions after the first.
     """
 
     cluster: str
@@ -58,6 +68,7 @@ class ExportRequest:
     read_version: Callable[[Digest], bytes | Absent] = Absent
     totals: bool = False
     end: Index | None = None
+    amendments: Sequence[Revision] = ()
 
 
 def report_membership(studies: Studies) -> Json:
@@ -95,7 +106,7 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
     Raises OperatorError or StateError.
     """
     analysis = _analysis_fields(request)
-    study = msgspec.json.encode(request.study, order="sorted").decode()
+    study = _encode_study(request.study)
     header = msgspec.json.encode({"format": FORMAT, "cluster": request.cluster, "study": study})
     # The file is one JSON object. The steps are streamed between the fields of the header and of the trailer.
     chunk = bytearray(header.removesuffix(b"}"))
@@ -113,6 +124,11 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
 
     trailer = msgspec.json.encode(export.remaining_fields() | analysis)
     yield bytes(chunk) + b"\n]," + trailer.removeprefix(b"{")
+
+
+def _encode_study(study: Study) -> str:
+    """Return the text from which a study's digest is computed."""
+    return msgspec.json.encode(study, order="sorted").decode()
 
 
 def _analysis_fields(request: ExportRequest) -> Json:
@@ -171,13 +187,15 @@ class _Export:
         self._request = request
         self._stored = stored
         self._digest = request.study.digest
+        self._amendments = {revision.study.digest: revision.study for revision in request.amendments}
         self._start_index = stored.starts.get((request.study.name, request.started), 0)
         self._lineage = {_version_key(model): model for model in request.lineage}
         self._newest = max(self._lineage, default=_VersionKey(version=-1))
 
         self._histories: list[tuple[VoterHistory, list[Json]]] = []
         self._equivocations: list[list[Json]] = []
-        self._decided: dict[NodeName, bool] = {}
+        self._decided: dict[tuple[Digest, NodeName], bool] = {}
+        self._refusing: set[NodeName] = set()
         self._seen_requests: set[RequestId] = set()
         self._previous: GlobalModel | None = None
         self._unsigned_versions: list[GlobalModel] = []
@@ -248,19 +266,41 @@ class _Export:
         change = payload.change
         if isinstance(change, SetStudyState):
             return not self._request.study.kind.has_model
-        if isinstance(change, ReportData):
-            return change.digest == self._digest
+        if isinstance(change, ReportData | SetAmendment):
+            return self._is_own_digest(change.digest)
 
-        is_start = index == self._start_index
-        is_decision = isinstance(change, SetApproval) and change.digest == self._digest
-        if not is_start and not is_decision:
-            return False
-
-        if isinstance(change, SetApproval):
-            self._decided[payload.by] = change.approves
+        # Starting or amending a study implies approving it.
+        if isinstance(change, AmendStudy) and change.study.first_digest == self._digest:
+            self._amendments[change.study.digest] = change.study
+            self._decided[change.study.digest, payload.by] = True
+        elif isinstance(change, SetApproval) and self._is_own_digest(change.digest):
+            self._decided[change.digest, payload.by] = change.approves
+            if not change.approves:
+                self._refusing.add(payload.by)
+        elif index == self._start_index:
+            self._decided[self._digest, payload.by] = True
         else:
-            self._decided[payload.by] = True  # starting a study implies approving it
+            return False
         return True
+
+    def _is_own_digest(self, digest: Digest) -> bool:
+        return digest == self._digest or digest in self._amendments
+
+    def _digest_in(self, round_: Round) -> Digest:
+        """Return the digest of the settings that were in force in a round."""
+        for revision in reversed(self._request.amendments):
+            if revision.first_round <= round_:
+                return revision.study.digest
+        return self._digest
+
+    def _is_signed(self, site: NodeName, *, approves: bool) -> bool:
+        """Return whether the store has a site's current decision."""
+        amendments = self._request.amendments
+        if not amendments:
+            return self._decided.get((self._digest, site)) == approves
+        if not approves:  # the refusal of one revision extends to others
+            return site in self._refusing
+        return self._decided.get((amendments[-1].study.digest, site), False)
 
     def _add_version(self, model: GlobalModel) -> bool:
         """Add a committed model if it continues the study's lineage, and return whether it does."""
@@ -290,7 +330,7 @@ class _Export:
         is_after_start = self._start_index > 0 or model.committed_at >= started_at
         if not is_after_start:
             return False
-        if model.study_digest and model.study_digest != self._digest:
+        if model.study_digest and model.study_digest != self._digest_in(model.round):
             return False
 
         previous = self._previous
@@ -299,7 +339,17 @@ class _Export:
             if is_fork:
                 return False
 
-        return not model.is_tally and key < self._newest
+        if model.is_tally:
+            return self._was_extended(model)
+        return key < self._newest
+
+    def _was_extended(self, evaluation: GlobalModel) -> bool:
+        """Return whether an amendment has continued the study after a final evaluation, which the lineage drops."""
+        previous = self._previous
+        if previous is None or previous.version != evaluation.version or previous.digest != evaluation.digest:
+            return False
+        later = (revision for revision in self._request.amendments if revision.first_round > evaluation.round)
+        return any(revision.base_version == evaluation.version for revision in later)
 
     def _versions_between(self, previous: GlobalModel | None, end: _VersionKey) -> list[GlobalModel]:
         """Return the consecutive versions in memory that lead up to ``end``, without ``previous`` and ``end``.
@@ -325,13 +375,16 @@ class _Export:
         if self._previous is None and self._lineage:  # no version is signed
             unsigned = self._versions_between(previous=None, end=self._newest)
             unsigned.append(self._lineage[self._newest])
-        sites = {site: approves for site, approves in request.sites.items() if self._decided.get(site) != approves}
+        sites = {}
+        for site, approves in request.sites.items():
+            if not self._is_signed(site, approves=approves):
+                sites[site] = approves
 
         certificates = dict(self._stored.certificates)
         for node_certificate in request.certificates:
             certificates[node_certificate] = False  # not a CA
 
-        return {
+        fields: Json = {
             "certificates": [_base64(der) for der, is_ca in certificates.items() if not is_ca],
             "authorities": [_base64(der) for der, is_ca in certificates.items() if is_ca],
             "histories": [{**_encode_history(history), "requests": requests} for history, requests in self._histories],
@@ -339,6 +392,9 @@ class _Export:
             "unsigned": {"sites": sites, "versions": unsigned},
             "membership": request.membership,
         }
+        if self._amendments:
+            fields["amendments"] = [_encode_study(study) for study in self._amendments.values()]
+        return fields
 
 
 def _is_prefix(earlier: VoterHistory, later: VoterHistory) -> bool:

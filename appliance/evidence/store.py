@@ -30,10 +30,12 @@ from appliance.protocol.operator_requests import (
     AcceptAnchors,
     AddMember,
     AdmitMember,
+    AmendStudy,
     Demote,
     Promote,
     RemoveMember,
     ReportData,
+    SetAmendment,
     SetApproval,
     SetStudyState,
     SignedRequest,
@@ -124,9 +126,9 @@ def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
 
     request = decode_site_request(payload)
     match request.change:
-        case StartStudy(study):
+        case StartStudy(study) | AmendStudy(study):
             return AuditedEntry(study=study.name, payload=request, at=payload.at)
-        case SetApproval(name) | ReportData(name):
+        case SetApproval(name) | ReportData(name) | SetAmendment(name):
             return AuditedEntry(study=name, payload=request, at=payload.at)
         case SetStudyState(name, differing=differing) if differing:
             return AuditedEntry(study=name, payload=request, at=payload.at)

@@ -438,7 +438,7 @@ class Backend:
 
         request = ExportRequest(
             cluster=self._config.cluster.name,
-            study=state.study,
+            study=state.revisions[0].study,
             started=(state.started_by, state.started_at),
             lineage=state.lineage.entries,
             sites=dict(state.approvals),
@@ -447,6 +447,7 @@ class Backend:
             read_version=self._model_store(study).get,
             totals=totals,
             end=None if item is None else item.record.index,
+            amendments=state.revisions[1:],
         )
         return export_evidence(request, self._services.evidence)
 

@@ -19,7 +19,7 @@ from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question, Totals, Transcript
 from appliance.trainer.loading.task_code import code_digest
 from tests.memberships import make_membership
-from tests.unit.evidence.test_check import FIVE_NODES, FOUR_NODES, EvidenceBuilder, to_base64
+from tests.unit.evidence.builder import FIVE_NODES, FOUR_NODES, EvidenceBuilder, to_base64
 
 PLUGIN = """
 from pathlib import Path
