@@ -231,6 +231,7 @@ def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
         first_round=next_round,
         base_version=state.lineage.models[-1].version,
         trained_rounds=state.trained_rounds,
+        outdates_metrics=False,
     )
     revisions = (*earlier, replace(current, approvals=dict(state.approvals)), revision)
 
@@ -267,6 +268,8 @@ def _outdate_metrics(state: StudyState, previous: Study) -> None:
     before, after = (_approvers(revision) for revision in state.revisions[-2:])
     if has_other_code or before != after:
         state.lineage = state.lineage.with_outdated_metrics()
+        *earlier, current = state.revisions
+        _update(state, revisions=(*earlier, replace(current, outdates_metrics=True)))
 
 
 def _approvers(revision: Revision) -> set[NodeName]:

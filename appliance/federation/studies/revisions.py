@@ -47,6 +47,7 @@ class Revision(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         trained_rounds: the study's number of training rounds before that.
         approvals: the decisions with which a withdrawal would return to these settings. They include later refusals.
         is_withdrawal: whether these are earlier settings, to which the study has returned.
+        outdates_metrics: whether the earlier pooled metrics are of other code or of other sites.
     """
 
     study: Study
@@ -58,6 +59,7 @@ class Revision(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     trained_rounds: int = 0
     approvals: dict[NodeName, bool] = {}
     is_withdrawal: bool = False
+    outdates_metrics: bool = False
 
 
 class Undo(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
