@@ -35,6 +35,8 @@ from tests.simulated.virtual.trainer import VirtualTrainer
 
 MAX_PAUSE_DELAY_S = 0.3
 """A node checks its training hours on each tick, and then finishes the current batch."""
+HUNG_BATCH_S = 10_000.0
+"""A longer mini-batch never ends."""
 
 
 @dataclass(frozen=True)
@@ -194,7 +196,11 @@ class Observer:
             is_repeated = 0 < assignment.fraction_done <= resumes_after.get(study, 0.0)
             is_repeated = is_repeated and name not in self.failed_writers
             self._expect(not is_repeated, f"{name} repeats the mini-batches of an interrupted run")
-            virtual_sleep(batch_s)
+            if batch_s > HUNG_BATCH_S:  # a real node stops waiting for its trainer once the work is cancelled
+                while not assignment.is_done:
+                    virtual_sleep(0.5)
+            else:
+                virtual_sleep(batch_s)
             is_due = assignment.is_done or _within_training_hours(node, MAX_PAUSE_DELAY_S + batch_s)
             self._expect(is_due or assignment.order.kind == "first", f"{name} trains outside its hours")
 
