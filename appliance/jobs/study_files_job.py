@@ -1,4 +1,4 @@
-"""Lists and removes what studies' code has left at a site: workspaces, copies of pinned files, and caches.
+"""Lists and removes what studies' code has left at a site: workspaces, kept state, copies of pinned files, and caches.
 
 Without systemd, root runs this job itself, so it follows no link below the trainer's directory.
 """
@@ -19,13 +19,14 @@ from appliance.jobs.trainer_directory import can_read_trainer_dir, trainer_dir
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, is_workspace_in_use
 from appliance.trainer.loading.working_copies import PINNED_COPY_PREFIX
-from appliance.trainer.loading.workspace import WORKSPACES_DIR
+from appliance.trainer.loading.workspace import CHECKPOINT_DIR, KEPT_STATE_PREFIX, WORKSPACES_DIR
 
-Kind = Literal["workspace", "pinned files", "cache"]
+Kind = Literal["workspace", "kept state", "pinned files", "cache"]
 
 _TRAINER_PATTERNS: dict[str, Kind] = {
     f"{WORKSPACES_DIR}/*": "workspace",
     f"{SCRATCH_DIR}/{PINNED_COPY_PREFIX}*": "pinned files",
+    f"{CHECKPOINT_DIR}/{KEPT_STATE_PREFIX}*/*-of-*": "kept state",
     "data": "cache",
     "huggingface/*": "cache",  # the HF_HOME that a failure advises
 }
@@ -115,9 +116,21 @@ def _require_removable(path: str, locations: dict[str, _Location]) -> _Location:
     location = locations.get(path)
     if location is None:
         raise OperatorError(f"--remove: {path} is neither a workspace nor a cache", remedy="see p2pfl-node study files")
-    if is_workspace_in_use(location.root / SCRATCH_DIR, Path(path)):
+    if any(is_workspace_in_use(location.root / SCRATCH_DIR, each) for each in _find_workspaces(location)):
         raise OperatorError(f"--remove: a study's code is running in {path}; pause the study, or wait until it ends")
     return location
+
+
+def _find_workspaces(location: _Location) -> Iterator[Path]:
+    """Yield the workspaces whose code may use a location. The name of a kept state begins with that of its study."""
+    if location.kind != "kept state":
+        yield location.root / location.name
+        return
+
+    for workspace in location.root.glob(f"{WORKSPACES_DIR}/*"):
+        study, _, _ = workspace.name.rpartition("-")
+        if location.name.name.startswith(f"{study}-"):
+            yield workspace
 
 
 @contextlib.contextmanager

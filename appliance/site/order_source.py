@@ -113,9 +113,15 @@ class OrderSource:
             return {}
         return self.poll(self.node, POLL_TIMEOUT_S)
 
+    def _is_final_revision(self, info: Mapping[str, Any]) -> bool:
+        """Return whether the study has finished with this program's code. If not, the trainer ends the program."""
+        final = info.get("final_models", {}).get(self.study, {})
+        return not self.is_bundled or final.get("study") in (None, self._bundle_study_digest)
+
     def _has_ended(self) -> bool:
         """Return whether the study has finished, or has existed and then been absent for ``DELETION_GRACE_S``."""
-        states = self.node.site_info()["studies"]
+        info = self.node.site_info()
+        states = info["studies"]
         if states is None:  # the node does not currently know its studies
             self._absent_since = None
             return False
@@ -126,7 +132,7 @@ class OrderSource:
             if state is not None:
                 self._has_seen_study = True
             self._absent_since = None
-            return state == "finished"
+            return state == "finished" and self._is_final_revision(info)
 
         if not self._absent_since:
             self._absent_since = time.monotonic()

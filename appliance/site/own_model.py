@@ -10,6 +10,10 @@ from appliance.protocol.model_metadata import SampleCount
 
 OWN_MODEL_VARIABLE = "P2PFL_OWN_MODEL"
 """The file in which a script leaves the site's own model, for its trainer to store."""
+KEPT_STATE_VARIABLE = "P2PFL_KEPT_STATE"
+"""The directory of the state that all revisions of a study share. Only the trainer sets it."""
+PERSONAL_STATE_PREFIX = "personal"
+"""Begins the name of the directory, among the states after the rounds, that has the state of the personal epochs."""
 SIMULATION_VARIABLE = "P2PFL_SIMULATION"
 """Set by ``simulate``, which shows a script's notices and compares its models itself."""
 BASE_KEY = "personalized_from"

@@ -185,19 +185,33 @@ class IdlePolicy(Struct, frozen=True):
         may_train: whether the current time is within this site's training hours.
         is_idle: whether the cluster has no study left to train.
         studies: the digests of all studies by name, or None if this node does not currently know them.
+        revisions: for each amended study, the digests of all of its revisions, oldest first.
     """
 
     may_train: bool = False
     is_idle: bool = False
     studies: dict[StudyName, Digest] | None = None
+    revisions: dict[StudyName, tuple[Digest, ...]] = {}
+
+    @property
+    def first_digests(self) -> dict[StudyName, Digest]:
+        """The ``Study.first_digest`` of each known study."""
+        amended = {name: digests[0] for name, digests in self.revisions.items()}
+        return (self.studies or {}) | amended
 
 
 class FinalModel(Struct, frozen=True):
-    """A finished study's latest global model. ``started_at`` is that of the study's work orders."""
+    """A finished study's latest global model.
+
+    Attributes:
+        started_at: that of the study's work orders.
+        study: the digest of the revision with which the study has finished.
+    """
 
     digest: Digest
     started_at: float
     trained_rounds: int
+    study: Digest | None = None
 
 
 class ProgramAdvance(Struct, frozen=True):
@@ -230,6 +244,7 @@ class SiteInfo(Struct, frozen=True):
         latest_advance: that of any program since the node started; None if there was none.
         claims: the number of times that the node has given a program a work order.
         final_models: for the finished studies of programs, which a script's personal epochs continue.
+        continuable: the studies in which an amendment, or its withdrawal, may let this site train again.
     """
 
     name: str = ""
@@ -242,6 +257,7 @@ class SiteInfo(Struct, frozen=True):
     latest_advance: ProgramAdvance | None = None
     claims: int = 0
     final_models: dict[StudyName, FinalModel] = {}
+    continuable: tuple[StudyName, ...] = ()
 
 
 class SiteEvaluation(Struct, frozen=True):

@@ -37,10 +37,11 @@ _MAX_NOTICE_ITEMS = 10
 @click.option("--remove", "paths", metavar="PATH", multiple=True, help="Remove a listed directory. Repeat for several.")
 @click.option("--yes", is_flag=True, help="Confirm the action without prompting.")
 def files(file: Path, paths: tuple[str, ...], *, yes: bool) -> None:
-    """Show the studies' workspaces and the trainer's caches at this site, with their sizes.
+    """Show the studies' workspaces, their scripts' kept state and the trainer's caches at this site, with their sizes.
 
-    They stay when a study is deleted, and may hold this site's data. A cache may also hold models that you have put
-    there. The node need not be running. On an installed node, this needs root.
+    All may hold this site's data. Kept state lets an amendment continue a study, and is removed with the study. The
+    others stay. A cache may also hold models that you have put there. The node need not be running. On an installed
+    node, this needs root.
     """
     site = LocalSite.find(file, is_required=True)
     paths = tuple(os.path.abspath(path) for path in paths)

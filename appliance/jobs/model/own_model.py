@@ -49,7 +49,7 @@ class ScriptModelJob(Job[bytes], frozen=True):
 
         store = LocalModelStore(directory)
         record = store.get(name)
-        if record is None or record.study.digest != self.study.digest:
+        if record is None or record.study.first_digest != self.study.first_digest:
             if cause := own.find_interruption():
                 raise OperatorError(f"this site's script {cause}. Remove --own to export the global model")
             raise OperatorError(_NO_MODEL)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from appliance.aggregation.script_metadata import digest_value
-from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
+from appliance.common.errors import ENVIRONMENT_FAILED, NodeGoneError, OperatorError
 from appliance.common.layer_patterns import LayerPatterns
 from appliance.site import units
 from appliance.site.client import Site
@@ -193,13 +193,23 @@ class FederatedLoop:
     def _remember_work(self, round_: Round) -> None:
         """Let a subclass note a work whose model is loaded."""
 
-    def _finish(self, _membership: Membership, store: KeptStateStore | None) -> Iterator[int]:
+    def _finish(self, membership: Membership, store: KeptStateStore | None) -> Iterator[int]:
         """End the loop after the study, and return any further epochs."""
         self.load_global_model()
         self._leave_local_layers()
-        if store is not None:
+        if store is not None and not self._ranks.broadcast(self._may_continue(membership), bool):
             store.remove_all()
         return iter(())
+
+    def _may_continue(self, membership: Membership) -> bool:
+        """Return whether an amendment may extend the study, which has ended. Only rank 0 can tell."""
+        if self._ranks.rank != 0:
+            return False
+        try:
+            with Site(membership.socket) as site:
+                return membership.study in site._connection.site_info()["continuable"]
+        except NodeGoneError:
+            return True
 
     def _find_unshared_parameters(self, arguments: ScriptArguments) -> list[Tensor]:
         outside = find_outside_parameters(arguments.keep, self._module.parameters())
@@ -320,6 +330,7 @@ class FederatedLoop:
         if not saved:
             store.save(latest)
         store.remove_except(latest)
+        store.remove_personal()  # of an end that an amendment has moved
 
         missed = round_.number - 1 - latest
         if missed and self._kept.may_have_schedule:

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from appliance.common.errors import OperatorError
+from appliance.site.own_model import PERSONAL_STATE_PREFIX
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
 from appliance.site.wrapped_tensors import is_wrapper
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
@@ -200,6 +201,11 @@ class KeptStateStore:
         self.directory = directory
         self._objects = objects
 
+    @property
+    def personal_directory(self) -> Path:
+        """The directory for the state of the personal epochs, which must not replace that after the rounds."""
+        return self.directory / PERSONAL_STATE_PREFIX
+
     def rounds(self) -> set[int]:
         return saved_rounds(self.directory)
 
@@ -228,6 +234,10 @@ class KeptStateStore:
     def remove_except(self, round_: int) -> None:
         for other in self.rounds() - {round_}:
             self.remove(other)
+
+    def remove_personal(self) -> None:
+        for directory in self.directory.glob(f"{PERSONAL_STATE_PREFIX}*"):
+            shutil.rmtree(directory, ignore_errors=True)
 
     def remove_all(self) -> None:
         shutil.rmtree(self.directory, ignore_errors=True)

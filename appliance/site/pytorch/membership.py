@@ -12,6 +12,7 @@ from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
 from appliance.site.client import SITE_VARIABLE
 from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
+from appliance.site.own_model import KEPT_STATE_VARIABLE
 from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.work import Work
@@ -20,20 +21,28 @@ DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"
 
 
 class Membership(Struct, frozen=True):
-    """The site socket and the study that a script joins, and the directory of the script's kept state."""
+    """The site socket and the study that a script joins.
+
+    Attributes:
+        checkpoints: the directory for what holds for this revision only, such as that personal epochs are pending.
+        kept_state: the directory of the state that continues across revisions.
+        is_bundled: whether the trainer has started the script.
+    """
 
     socket: Path
     study: str
     checkpoints: Path
+    kept_state: Path
+    is_bundled: bool
 
     def state_directory(self, round_: "Round", ranks: Ranks) -> Path:
-        return self.checkpoints / f"{self.study}-{round_.run}-{ranks.rank}-of-{ranks.size}"
+        return self.kept_state / f"{self.study}-{round_.run}-{ranks.rank}-of-{ranks.size}"
 
 
 def find_membership(site: Path | str | None, study: str | None) -> Membership | None:
     """Return what the arguments or the environment declare. If they name no site, say so and return None."""
     socket = site or os.environ.get(SITE_VARIABLE)
-    started_study, _, _ = os.environ.get(STUDY_VARIABLE, "").partition("@")
+    started_study, _, started_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
     name = started_study or study
 
     if not socket:
@@ -44,7 +53,14 @@ def find_membership(site: Path | str | None, study: str | None) -> Membership | 
         raise OperatorError(f"name the study to join at {socket}: set {STUDY_VARIABLE}, or pass study= to federate")
 
     checkpoints = Path(os.environ.get(CHECKPOINTS_VARIABLE) or DEFAULT_CHECKPOINTS)
-    return Membership(socket=Path(socket).absolute(), study=name, checkpoints=checkpoints.absolute())
+    kept_state = Path(os.environ.get(KEPT_STATE_VARIABLE) or checkpoints)
+    return Membership(
+        socket=Path(socket).absolute(),
+        study=name,
+        checkpoints=checkpoints.absolute(),
+        kept_state=kept_state.absolute(),
+        is_bundled=bool(started_digest),
+    )
 
 
 class Round(Struct, frozen=True, kw_only=True):

@@ -74,12 +74,12 @@ class PersonalLoop(FederatedLoop):
                 before = self._evaluate_own_model()
                 yield from self._train_personal_epochs(store, epochs)
                 self._compare_models(start, before, note)
-            self._finish_personal_epochs(store, has_own_model=bool(epochs or self._script.local))
+            self._finish_personal_epochs(membership, store, has_own_model=bool(epochs or self._script.local))
 
     def _train_personal_epochs(self, rounds_store: KeptStateStore, epochs: range) -> Iterator[int]:
         """Yield the epochs that no earlier start has finished. The state after each includes the model."""
         kept = self._kept.extended({"model": SharedTensors(self._module)})
-        store = KeptStateStore(rounds_store.directory / "personal", kept)
+        store = KeptStateStore(rounds_store.personal_directory, kept)
         done = max(self._ranks.intersect(store.rounds()), default=0)
         if done:
             store.restore(done)
@@ -119,14 +119,18 @@ class PersonalLoop(FederatedLoop):
         )
         self._personal.report(report)
 
-    def _finish_personal_epochs(self, store: KeptStateStore, *, has_own_model: bool) -> None:
-        """Remove the state, unless the trainer does that once it has stored the model."""
+    def _finish_personal_epochs(self, membership: Membership, store: KeptStateStore, *, has_own_model: bool) -> None:
+        """Remove their state, unless the trainer does that once it has stored the model."""
         is_left_to_trainer = False
         if has_own_model and self._work is not None:
             is_left_to_trainer = leave_own_model(self._module, self._work)
         if self._personal is not None and not is_left_to_trainer:
             self._personal.forget()
-        if not self._ranks.broadcast(is_left_to_trainer, bool):
+        if self._ranks.broadcast(is_left_to_trainer, bool):
+            return
+
+        store.remove_personal()
+        if not self._ranks.broadcast(self._may_continue(membership), bool):
             store.remove_all()
 
     def _evaluate_own_model(self) -> Evaluation:

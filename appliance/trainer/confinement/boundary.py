@@ -21,6 +21,7 @@ from appliance.trainer.loading.workspace import (
     WORKSPACES_DIR,
     cache_path,
     kept_state_path,
+    revision_state_path,
     workspace_path,
 )
 
@@ -117,6 +118,8 @@ def trainer_boundary(config: Config, study: Study, trainer_dir: Path) -> Boundar
     if task_type(study.task).runs_program:
         hidden += records
         own.append(kept_state_path(trainer_dir, study))
+        if study.amends:
+            own.append(revision_state_path(trainer_dir, study))
     else:
         cache = cache_path(trainer_dir, study, has_other_datasets=len(config.data) > 1)
         own += [*records, cache, task_scratch_parent(trainer_dir, study)]

@@ -84,7 +84,7 @@ class SampleHistory:
     def __init__(self, trainer_dir: Path, study: Study) -> None:
         self._store = RecordStore(trainer_dir)
         self._study = study
-        self._origins_file = study.digest.removeprefix("sha256:")
+        self._origins_file = study.first_digest.removeprefix("sha256:")
         self._sources = frozenset[str]()
         self._assignment: _Assignment | None = None
         self._lasting_doubt = ""
@@ -120,6 +120,8 @@ class SampleHistory:
     def begin(self, order: WorkOrder) -> bool:
         """Compare the records with an order. Return whether data that is already loaded must be loaded again."""
         if not self._study.kind.has_model:
+            return False
+        if order.kind == INITIAL_MODEL and self._study.amends:  # it begins no run
             return False
 
         has_other_history = self._store_start(order)

@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from appliance.common.ids import Digest
 from appliance.protocol.bundle import LISTING_FILE
 from appliance.protocol.study import Study
 from appliance.system.files import fsync_directory, open_without_link, write_atomically
@@ -34,8 +35,20 @@ def cache_path(trainer_dir: Path, study: Study, *, has_other_datasets: bool = Fa
 
 
 def kept_state_path(trainer_dir: Path, study: Study) -> Path:
-    """Return the directory for the state of ``federate``. Unlike the workspace, it is removed when the study ends."""
-    hex_digest = study.digest.removeprefix("sha256:")
+    """Return the directory for the state of ``federate``, which all revisions of a study share."""
+    return _kept_path(trainer_dir, study.first_digest)
+
+
+def revision_state_path(trainer_dir: Path, study: Study) -> Path:
+    """Return the directory for what holds for one revision's program only, such as that it has yielded.
+
+    For a study's first revision, it is ``kept_state_path``.
+    """
+    return _kept_path(trainer_dir, study.digest)
+
+
+def _kept_path(trainer_dir: Path, digest: Digest) -> Path:
+    hex_digest = digest.removeprefix("sha256:")
     return trainer_dir.absolute() / CHECKPOINT_DIR / f"{KEPT_STATE_PREFIX}{hex_digest}"
 
 

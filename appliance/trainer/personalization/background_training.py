@@ -137,8 +137,8 @@ class BackgroundTrainer:
         if policy.studies is None:
             return False
 
-        self._prune_deleted_studies(policy.studies)
-        self._layer_pruner.prune(policy.studies.values(), system_clock())
+        self._prune_deleted_studies(policy.first_digests)
+        self._layer_pruner.prune(policy.first_digests.values(), system_clock())
         self._checkpoint_pruner.prune(site, policy, system_clock())
 
         if not self.enabled or not policy.may_train:
@@ -197,8 +197,8 @@ class BackgroundTrainer:
     def _find_unfinished(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
         """Return the record of another approved study that still has global models to compare."""
         for name, record in self._store.records().items():
-            is_deleted = studies.get(name) != record.study.digest
-            if is_deleted or record.study == self._study:
+            is_in_effect = studies.get(name) == record.study.digest
+            if not is_in_effect or record.study == self._study:
                 continue
             if record.waiting and self._is_approved(record.study):
                 return record
@@ -212,10 +212,10 @@ class BackgroundTrainer:
             self._store.put(msgspec.structs.replace(unfinished, waiting=()))
 
     def _prune_deleted_studies(self, studies: Mapping[StudyName, Digest]) -> None:
-        """Delete the local models of deleted studies, after a grace period."""
+        """Delete the local models of deleted studies, after a grace period. ``studies`` has their first digests."""
         now = system_clock()
         records = self._store.records()
-        deleted = {name for name, record in records.items() if studies.get(name) != record.study.digest}
+        deleted = {name for name, record in records.items() if studies.get(name) != record.study.first_digest}
         self._missing_since = {name: self._missing_since.get(name, now) for name in deleted}
 
         for name, since in self._missing_since.items():

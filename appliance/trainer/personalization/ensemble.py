@@ -53,7 +53,7 @@ def load_personalized(
     # Until a retrained local model has been compared with this version, the model that it replaces predicts.
     if global_digest in record.waiting:
         replaced = store.replaced.get(study)
-        if replaced is not None and replaced.study == record.study:
+        if replaced is not None and replaced.study.first_digest == record.study.first_digest:
             store = store.replaced
             record = replace(replaced, waiting=record.waiting)
 

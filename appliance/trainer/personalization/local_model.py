@@ -217,11 +217,11 @@ class LocalModel:
         return compute_digest(self.trainer.data_digest.encode() + self.trainer.task.held_out.digest())
 
     def _load_record(self) -> LocalModelRecord:
-        """Return the stored record if it matches the study's settings exactly, otherwise an empty record."""
+        """Return the stored record if it belongs to any revision of this study, otherwise an empty record."""
         if self._record is None:
             stored = self._store.get(self.study.name)
-            if stored is not None and stored.study == self.study:
-                self._record = stored
+            if stored is not None and stored.study.first_digest == self.study.first_digest:
+                self._record = replace(stored, study=self.study)
             else:
                 self._record = LocalModelRecord(study=self.study)
         return self._record

@@ -89,7 +89,7 @@ class PersonalProcess:
     def _report_interruption(self, site: Site, own: OwnModel, now: Monotonic) -> None:
         study = own.study
         state = fetch_study_state(site, self._approvals, study)
-        if state is LocalStudyState.ABSENT:
+        if state in (LocalStudyState.ABSENT, LocalStudyState.SUPERSEDED):
             if now > self._missing_since.setdefault(study.digest, now) + DELETION_GRACE_S:
                 own.unmark_unfinished()
             return
@@ -113,6 +113,8 @@ class PersonalProcess:
             state = fetch_study_state(site, self._approvals, own.study)
             if state is LocalStudyState.REFUSED and _has_finished(site, own):  # until then, it can be approved again
                 self._end_without_approval(site, own)
+            if state is LocalStudyState.SUPERSEDED and _has_finished(site, own):  # until then, it can return
+                own.abandon()
             if state is not LocalStudyState.FINISHED:
                 return False
             if own.is_pending and is_outside_hours(site):

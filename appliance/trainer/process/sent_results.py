@@ -48,7 +48,7 @@ class SentResults:
 
     def __init__(self, trainer_dir: Path, study: Study, rows: str) -> None:
         """``rows`` identifies the loaded training set and validation set."""
-        self._path = trainer_dir / SENT_RESULTS_DIR / study.digest.removeprefix("sha256:")
+        self._path = trainer_dir / SENT_RESULTS_DIR / study.first_digest.removeprefix("sha256:")
         self._rows = _key(rows)
 
     def validate(self, order: WorkOrder) -> SentStatistics | None:

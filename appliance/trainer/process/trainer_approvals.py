@@ -98,7 +98,7 @@ class TrainerApprovals:
         return recorded == str(state.revision).encode()
 
     def _revision_path(self, study: Study, started_at: float) -> Path:
-        return self._directory / "revisions" / start_id(study.digest, started_at)
+        return self._directory / "revisions" / start_id(study.first_digest, started_at)
 
     def require(self, study: Study) -> None:
         """Require that a study is approved, or is an admitted variant whose approval still holds."""

@@ -105,7 +105,10 @@ def _decode_result(content: memoryview) -> StoredResult:
 
 
 class CheckpointPruner:
-    """Deletes the files of the studies that have finished, were deleted, or that this site has refused."""
+    """Deletes the files of the studies that have finished, were amended or deleted, or that this site has refused.
+
+    A script's kept state stays for as long as an amendment may continue its study.
+    """
 
     def __init__(self, trainer_dir: Path, grace_s: float) -> None:
         """``grace_s`` is how long a study must be missing from the node's list, which lags after a restore."""
@@ -126,11 +129,19 @@ class CheckpointPruner:
             return
 
         names = {digest: name for name, digest in policy.studies.items() if name in info.studies}
+        for name in policy.revisions.keys() & info.studies.keys():
+            names.update(dict.fromkeys(policy.revisions[name], name))
+
         missing_since = {}
         for path in paths:
             _, _, hex_digest = path.name.partition("-")
-            name = names.get(f"sha256:{hex_digest}")
-            if name is None:
+            digest = f"sha256:{hex_digest}"
+            name = names.get(digest)
+            is_kept_state = path.name.startswith(KEPT_STATE_PREFIX)
+            if is_kept_state and name in info.continuable:
+                continue
+
+            if name is None or (digest != policy.studies.get(name) and not is_kept_state):
                 missing_since[path] = self._missing_since.get(path, now)
                 has_ended = now >= missing_since[path] + self._grace_s
             else:

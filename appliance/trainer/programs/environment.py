@@ -16,7 +16,7 @@ from appliance.protocol.study import Study
 from appliance.site.devices import DEVICE_VARIABLE
 from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
-from appliance.site.own_model import OWN_MODEL_VARIABLE
+from appliance.site.own_model import KEPT_STATE_VARIABLE, OWN_MODEL_VARIABLE
 from appliance.site.yielding import RESTARTABLE_VARIABLE
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
@@ -90,6 +90,7 @@ def program_environment(study: Study, site: "SiteSettings", code: Path, scratch:
         "FLWR_DISABLE_UPDATE_CHECK": "1",
         "FLWR_HOME": str(scratch / "flwr"),
         CHECKPOINTS_VARIABLE: str(site.checkpoints or ""),
+        KEPT_STATE_VARIABLE: str(site.kept_state or ""),
     }
 
     if site.checkpoints:  # only a trainer stores the model, and restarts a script

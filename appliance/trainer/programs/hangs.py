@@ -13,7 +13,7 @@ from appliance.site.client import Site
 from appliance.site.work_orders import HangReport, SiteInfo, StepsReport
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import state_errors
-from appliance.trainer.loading.workspace import kept_state_path, workspace_path
+from appliance.trainer.loading.workspace import revision_state_path, workspace_path
 from appliance.trainer.programs.bootstrap import start_up_marker, wait_marker
 from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.pace import LearnedLimits, Pace
@@ -37,7 +37,7 @@ class HangWatch:
         study = program.study
         self._program = program
         self._stacks_hint = f"the stacks of its threads are in {workspace_path(trainer_dir, study) / LOG_FILE}"
-        self._path = kept_state_path(trainer_dir, study) / _LIMITS_FILE
+        self._path = revision_state_path(trainer_dir, study) / _LIMITS_FILE
         self._stored = read_or_default(LearnedLimits(), self._path, _LIMITS_MAGIC, _limits_decoder.decode)
         self._pace = Pace(study.rounds.deadline_s, self._stored)
 

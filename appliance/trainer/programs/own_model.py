@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from appliance.protocol.study import Study
-from appliance.site.own_model import PENDING_MAGIC, pending_path
+from appliance.site.own_model import PENDING_MAGIC, PERSONAL_STATE_PREFIX, pending_path
 from appliance.site.work_orders import WorkOrder
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import remove_durably, state_errors
@@ -21,6 +21,7 @@ from appliance.trainer.loading.workspace import (
     KEPT_STATE_PREFIX,
     WORKSPACES_DIR,
     kept_state_path,
+    revision_state_path,
     workspace_path,
 )
 from appliance.trainer.personalization.store import LocalModelStore
@@ -57,7 +58,8 @@ class OwnModel:
         self.study = study
         self._store = LocalModelStore(trainer_dir)
         self._workspace = workspace_path(trainer_dir, study)
-        self._pending = pending_path(kept_state_path(trainer_dir, study), study.name)
+        self._kept_state = kept_state_path(trainer_dir, study)
+        self._pending = pending_path(revision_state_path(trainer_dir, study), study.name)
         self._yielded = YieldedScripts(trainer_dir)
         self._unfinished = self._workspace / _UNFINISHED_FILE
 
@@ -116,9 +118,21 @@ class OwnModel:
         self._remove_state()
 
     def _remove_state(self) -> None:
+        """Leave the state after the rounds, from which an amendment continues."""
+        if not self.is_pending:
+            return
+
+        remove_durably(self._pending)
+        for directory in self._kept_state.glob(f"*/{PERSONAL_STATE_PREFIX}*"):
+            if not directory.parent.is_symlink():  # a script can create links here
+                shutil.rmtree(directory, ignore_errors=True)
+
+    def abandon(self) -> None:
+        """Forget what a revision has left undone, once the study has finished with another one."""
+        self.unmark_unfinished()
+        self._yielded.discard(self.study)
         if self.is_pending:
             remove_durably(self._pending)
-            shutil.rmtree(self._pending.parent, ignore_errors=True)
 
     @contextlib.contextmanager
     def locked(self, operation: int) -> Iterator[None]:

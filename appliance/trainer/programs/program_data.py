@@ -76,6 +76,7 @@ class ProgramData:
         self._study = order.study
         self._watch = watch
         self._path = self._record_path(order.study)
+        self._is_amendment_trial = order.kind == INITIAL_MODEL and bool(order.study.amends)
         self._next_check_at = 0.0
         self._packages: dict[str, str] = {}
         self._program: Program | None = None
@@ -214,7 +215,7 @@ class ProgramData:
         return has_revision and not record.report.state.changes
 
     def _record_path(self, study: Study) -> Path:
-        return self._directory / REVISIONS_DIR / f"{study.digest.removeprefix('sha256:')}+program"
+        return self._directory / REVISIONS_DIR / f"{study.first_digest.removeprefix('sha256:')}+program"
 
     def report_packages(self, site: Site, versions: Mapping[str, str]) -> None:
         """Add the program's versions to the reports. The node gets them at once, since a round may be short."""
@@ -249,6 +250,8 @@ class ProgramData:
         self._save()
 
     def _save(self) -> None:
+        if self._is_amendment_trial:  # the record belongs to the revision that trains
+            return
         prepare_directory(self._path.parent)
         write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(self._record))
 

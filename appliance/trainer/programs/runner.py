@@ -27,7 +27,7 @@ from appliance.task_types.registry import task_type
 from appliance.trainer.confinement.launch import may_expose_export
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
-from appliance.trainer.loading.workspace import kept_state_path, workspace_path
+from appliance.trainer.loading.workspace import kept_state_path, revision_state_path, workspace_path
 from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.process.dataset_watch import DatasetWatch, UnfinishedExportError
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
@@ -47,6 +47,7 @@ from appliance.trainer.programs.program_files import list_files
 from appliance.trainer.programs.repeated_changes import RepeatedChanges
 from appliance.trainer.programs.script_end import (
     STOPPED,
+    SUPERSEDED,
     TRAINS_PERSONAL_EPOCHS,
     WAITS_FOR_HOURS,
     defer_termination,
@@ -77,6 +78,7 @@ class _Outcome(Enum):
     """Why the wait for a program that still runs has ended."""
 
     UNNEEDED = auto()
+    SUPERSEDED = auto()
     YIELDED = auto()
     OUTLASTS_STUDY = auto()
     HUNG = auto()
@@ -119,7 +121,11 @@ class ProgramRunner:
     def prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
         """Return an approved study's program, which has not started. Raises OperatorError."""
         self.approvals.require(study)
-        settings = replace(self.settings_for(study), checkpoints=kept_state_path(self.directory, study))
+        settings = replace(
+            self.settings_for(study),
+            checkpoints=revision_state_path(self.directory, study),
+            kept_state=kept_state_path(self.directory, study),
+        )
         bundle = fetch_bundle(site, study.task)
         program = Program(study, bundle, settings, parent=self.directory / SCRATCH_DIR)
         return program, bundle
@@ -209,6 +215,8 @@ class ProgramRunner:
         """Deal with a program that gets no more work. Return its problem, or an empty string."""
         if outcome is _Outcome.UNNEEDED:
             return _ENDED_EARLY
+        if outcome is _Outcome.SUPERSEDED:
+            return SUPERSEDED
         if outcome is _Outcome.YIELDED:
             self._yielded.add(order)
             return _YIELDED
@@ -239,9 +247,10 @@ class ProgramRunner:
                 rest = "its personal epochs" if own.is_pending else "after its loop"
                 problem = f"can't continue {rest}: {add_remedy(error, study)}"
 
-            if problem != STOPPED:  # a script that has failed would not start again without a yield either
+            # A script that has failed would not start again without a yield either.
+            if problem not in (STOPPED, SUPERSEDED):
                 self._yielded.discard(study)
-            has_failed = own.is_pending and problem not in (STOPPED, WAITS_FOR_HOURS)
+            has_failed = own.is_pending and problem not in (STOPPED, SUPERSEDED, WAITS_FOR_HOURS)
             self._report_end(site, own, problem, gives_up=has_failed and is_last_attempt)
         return has_failed
 
@@ -274,6 +283,11 @@ class ProgramRunner:
         if problem == _YIELDED:
             log.info("study %s: its script has yielded to another study, and continues from its state", study.name)
             report_script(site, study, "yielded", problem)
+            return
+
+        if problem == SUPERSEDED:
+            log.info("study %s: its program %s", study.name, problem)
+            report_script(site, study, "ended")
             return
 
         if problem == _ENDED_EARLY:  # it starts again for the next work
@@ -358,6 +372,8 @@ class ProgramRunner:
         self, program: Program, info: SiteInfo, state: LocalStudyState, hangs: HangWatch, unneeded_s: float
     ) -> _Outcome | None:
         """Return why a program gets no more work; None if it continues."""
+        if state is LocalStudyState.SUPERSEDED:
+            return _Outcome.SUPERSEDED
         has_work = info.work_study == program.study.digest
         if self.is_auxiliary and not has_work:
             return _Outcome.UNNEEDED

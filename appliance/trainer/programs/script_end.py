@@ -24,6 +24,7 @@ MIN_LIMIT_S = 10.0
 TRAINS_PERSONAL_EPOCHS = "trains its personal epochs"
 WAITS_FOR_HOURS = "waits for the training hours, to continue its personal epochs"
 STOPPED = "was killed before its end, because the trainer was stopped"
+SUPERSEDED = "was ended, because another revision of the study is in effect"
 _POLL_INTERVAL_S = 0.5
 
 _is_stopping = threading.Event()
@@ -64,13 +65,8 @@ def finish_script(site: Site, program: Program, approvals: TrainerApprovals, own
         if status is not None:
             return f"failed after the study's end: {program.failure()}"
 
-        if _is_stopping.is_set():
-            return STOPPED
-        state = fetch_study_state(site, approvals, study)
-        if state is LocalStudyState.REFUSED:
-            return "was killed before its end, because this site has refused the study"
-        if state is LocalStudyState.ABSENT or _has_started_again(site, study):
-            return "was killed before its end, because the study was deleted"
+        if problem := _find_reason_to_kill(site, approvals, study):
+            return problem
 
         activity = ""
         if own.is_pending:
@@ -86,6 +82,21 @@ def finish_script(site: Site, program: Program, approvals: TrainerApprovals, own
         if system_clock() > deadline:
             return f"was killed {limit_s:g} s after the study's end; to give it more time, raise rounds.deadline_s"
         report_script(site, study, "running", activity)
+
+
+def _find_reason_to_kill(site: Site, approvals: TrainerApprovals, study: Study) -> str:
+    """Return why the script of a finished study may not run to its end; otherwise ""."""
+    if _is_stopping.is_set():
+        return STOPPED
+
+    state = fetch_study_state(site, approvals, study)
+    if state is LocalStudyState.SUPERSEDED:
+        return SUPERSEDED
+    if state is LocalStudyState.REFUSED:
+        return "was killed before its end, because this site has refused the study"
+    if state is LocalStudyState.ABSENT or _has_started_again(site, study):
+        return "was killed before its end, because the study was deleted"
+    return ""
 
 
 def _describe_personal_epochs(own: OwnModel, hangs: HangWatch) -> str:

@@ -25,7 +25,8 @@ class SiteSettings:
     """What a site gives a program: the study's dataset, and ``[trainer]`` and ``studies.code`` of its node.toml.
 
     Attributes:
-        checkpoints: where ``federate`` keeps its state; None is the program's working directory.
+        checkpoints: where the program keeps its state; None is its working directory.
+        kept_state: where ``federate`` keeps the state that outlasts a revision; None is ``checkpoints``.
         boundary: what the program may not open; None if the process that starts it is confined instead.
     """
 
@@ -33,6 +34,7 @@ class SiteSettings:
     machine: Machine
     code_dir: Path | None = None
     checkpoints: Path | None = None
+    kept_state: Path | None = None
     boundary: Boundary | None = None
 
     @classmethod

@@ -23,6 +23,8 @@ class LocalStudyState(Enum):
     FINISHED = auto()
     ABSENT = auto()
     """The study was deleted, or its start is not committed yet."""
+    SUPERSEDED = auto()
+    """Another revision of the study is in effect."""
     REFUSED = auto()
     """This site has refused the study, or does not approve it."""
 
@@ -45,6 +47,9 @@ def fetch_study_state(site: Site, approvals: TrainerApprovals, study: Study) -> 
 
 
 def _listed_state(study: Study, info: SiteInfo, policy: IdlePolicy) -> LocalStudyState:
+    is_same_run = policy.first_digests.get(study.name) == study.first_digest
+    if is_same_run and policy.studies is not None and policy.studies.get(study.name) != study.digest:
+        return LocalStudyState.SUPERSEDED
     if study.name in info.refused:
         return LocalStudyState.REFUSED
     if info.studies is None or policy.studies is None:

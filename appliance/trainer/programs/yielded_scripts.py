@@ -9,7 +9,7 @@ from appliance.site.work_orders import WorkOrder
 from appliance.site.yielding import YIELDED_MAGIC, yielded_path
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory, remove
-from appliance.trainer.loading.workspace import CHECKPOINT_DIR, KEPT_STATE_PREFIX, kept_state_path
+from appliance.trainer.loading.workspace import CHECKPOINT_DIR, KEPT_STATE_PREFIX, revision_state_path
 
 _order_decoder = msgspec.json.Decoder(WorkOrder)
 
@@ -42,4 +42,4 @@ class YieldedScripts:
         return studies
 
     def _path(self, study: Study) -> Path:
-        return yielded_path(kept_state_path(self._directory, study), study.name)
+        return yielded_path(revision_state_path(self._directory, study), study.name)

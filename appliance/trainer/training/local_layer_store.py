@@ -193,7 +193,7 @@ class LocalLayerPruner:
         self._missing_since: dict[Path, float] = {}
 
     def prune(self, studies: Collection[Digest], now: float) -> None:
-        """``studies`` are the digests of all studies that the node knows; ``now`` is monotonic."""
+        """``studies`` are the first digests of all studies that the node knows; ``now`` is monotonic."""
         known = set(map(_hex, studies))
         deleted = [path for path in _study_directories(self._directory) if path.name not in known]
         self._missing_since = {path: self._missing_since.get(path, now) for path in deleted}

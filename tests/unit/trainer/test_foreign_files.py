@@ -57,6 +57,24 @@ def test_pruner_keeps_the_state_for_personal_epochs_unless_the_study_is_refused(
     assert pending.exists() == is_kept
 
 
+@pytest.mark.parametrize("state", ["open", "finished"])
+def test_pruner_keeps_the_state_of_all_revisions_while_the_study_may_continue(tmp_path, state):
+    first, second = "1" * 64, "2" * 64
+    kept = create(tmp_path / "checkpoint", f"kept-{first}/run/round-1", f"kept-{second}/s.yielded")
+    (superseded,) = create(tmp_path / "checkpoint", f"study-{first}")
+    policy = IdlePolicy(studies={"s": f"sha256:{second}"}, revisions={"s": (f"sha256:{first}", f"sha256:{second}")})
+
+    def prune(**fields):
+        info = SiteInfo(studies={"s": state}, refused=("s",), **fields)
+        site = SimpleNamespace(ask=lambda *_: msgspec.json.encode(info))
+        CheckpointPruner(tmp_path, grace_s=0).prune(site, policy, now=0)
+
+    prune(continuable=("s",))
+    assert (count_existing(kept), superseded.exists()) == (2, False)
+    prune()
+    assert count_existing(kept) == 0
+
+
 def test_pruner_removes_only_local_layers(tmp_path):
     foreign = create(tmp_path / LOCAL_LAYERS_DIR, "copy/index", f"{DIGEST}/notes", f"{DIGEST}/index.unreadable")
     own = create(tmp_path / LOCAL_LAYERS_DIR / DIGEST, "index", f"{DIGEST}.layers")

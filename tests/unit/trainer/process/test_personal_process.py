@@ -52,7 +52,7 @@ def assert_ended(trainer, cause):
     [(state, text)] = trainer.reports
     assert state == "failed"
     assert cause in text
-    assert not trainer.kept.exists()
+    assert not trainer.own.is_pending
     with pytest.raises(OperatorError, match=cause):
         export.ScriptModelJob(config=None, study=STUDY).run(None)
 
