@@ -85,6 +85,7 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         has_result=analysis.has_result,
         has_failed=analysis.has_failed,
         is_archived=True,
+        revision=len(state.revisions),
         participation=site_participation(state, sites, history) if has_model else {},
     )
     return with_data(view, state)

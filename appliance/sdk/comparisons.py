@@ -26,12 +26,17 @@ def compare_studies(studies: Iterable[StudyDetails]) -> dict[str, str]:
 def compare_versions(view: StudyView, entries: Iterable[LineageEntry]) -> str:
     """Return a note if a study's versions may have been evaluated on different validation sets; otherwise ""."""
     sets: dict[int, ValidationSet] = {}
+    revisions = set()
     for entry in entries:
         if entry.metrics is None:
             continue
+        revisions.add(view.data.comparable_revision(entry.version))
         change = view.data.last_validation_change(entry.version)
         sets[entry.version] = {
             "data": None if change is None else str(change),
             "row count": str(entry.metrics.samples) if view.epsilon is None else None,
         }
+
+    if len(revisions) > 1:
+        return f"Revision {max(revisions)} changed the code or the sites, so the metrics are not comparable."
     return compare_validation_sets(sets.values())

@@ -70,6 +70,7 @@ def _fit_columns(
     columns = [
         _Column(heading="version", cells=[str(entry.version) for entry in lineage]),
         _Column(heading="round", cells=[str(entry.study_round or "-") for entry in lineage]),
+        *_revision_columns(lineage),
         watched_metric,
         *other_metrics,
         _Column(heading="local", cells=local_values),
@@ -85,6 +86,11 @@ def _fit_columns(
             columns = [column for column in columns if column is not optional]
             omitted.insert(0, optional)
     return columns, omitted
+
+
+def _revision_columns(lineage: Sequence[LineageEntry]) -> Iterator[_Column]:
+    if any(entry.revision > 1 for entry in lineage):
+        yield _Column(heading="revision", cells=[str(entry.revision) for entry in lineage])
 
 
 def _format_row(cells: Sequence[str], widths: Sequence[int], gap: str) -> str:

@@ -42,13 +42,13 @@ _METRIC_FIELDS = (
     "roc",
     "own",
 )
-_POINT_FIELDS = ("version", "study_round", "metrics", "margins", "rolled_back_to")
+_POINT_FIELDS = ("version", "study_round", "revision", "metrics", "margins", "rolled_back_to")
 _SITE_RESULT_FIELDS = ("samples", "share", "limited")
 _PARTICIPATION_FIELDS = ("rounds", "present", "text")
 _SITE_PROBLEMS = (problems.UPDATE_LIMITED.kind, problems.METRICS_OUTLIER.kind)
 _OTHER_VERSIONS_NOTE = (
     "The learning curves omit the versions that were evaluated on other rows than the best model, as when a site was "
-    "absent."
+    "absent, or had not been added yet."
 )
 
 Snapshot = dict[str, object]
@@ -114,6 +114,7 @@ def _model_view(result: ModelResult) -> dict[str, object]:
         **_select(view, _VIEW_FIELDS),
         "cause": view.cause if has_finished else "",
         "guarantee": view.guarantee,
+        "data": {"amended_at": view.data.amended_at},
         "only_judges": study.is_evaluation_only,
         "validation_only": study.validation_sites,
         "best": {"version": best.version, "metrics": _select(best.metrics, pooled_fields), "margins": best.margins},

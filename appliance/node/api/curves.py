@@ -32,6 +32,7 @@ class CurvePoint(Struct, frozen=True, omit_defaults=True):
     updates: int
     duration_s: float
     study_round: int | None = None
+    revision: int = 1
     metrics: ScalarMetrics | None = None
     times: tuple[float, ...] = ()
     absent: dict[NodeName, str] = {}
@@ -83,6 +84,7 @@ def _point(entry: LineageEntry, sites: dict[NodeName, SitePoint], *, is_recent: 
         updates=entry.updates,
         duration_s=round(entry.duration_s, 3),
         study_round=entry.study_round,
+        revision=entry.revision,
         metrics=None if entry.metrics is None else scalar_metrics(entry.metrics),
         times=tuple(round(seconds, 3) for seconds in times if seconds is not None),
         absent=entry.absent if is_recent else {},

@@ -375,6 +375,16 @@ def _last_validation_change(status: Status) -> int:
     return 0
 
 
+def _separating_revision(status: Status, earlier: int, later: int) -> int | None:
+    """Return the revision that makes the metrics of two versions incomparable; None if there is none."""
+    for study in status.studies:
+        if study.name == status.study:
+            revision = study.data.comparable_revision(later)
+            if revision != study.data.comparable_revision(earlier):
+                return revision
+    return None
+
+
 def _compare_with_best(status: Status) -> str:
     model = status.model
     if model is not None and model.rolled_back_to is not None:
@@ -395,6 +405,8 @@ def _compare_with_best(status: Status) -> str:
         return "No model has metrics on the changed data."
     if best is None or best.version == evaluated.version:
         return f"Version {evaluated.version} is the best so far."
+    if revision := _separating_revision(status, best.version, evaluated.version):
+        return f"The best, version {best.version}, is from before revision {revision}."
     if best.version < changed_at <= evaluated.version:
         return f"The best, version {best.version}, has another validation set."
 

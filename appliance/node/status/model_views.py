@@ -16,6 +16,7 @@ from appliance.node.status.privacy_views import (
     local_metrics,
     pooled_metrics,
 )
+from appliance.node.status.revision_history import revision_number
 from appliance.node.status.site_participation import absences
 from appliance.node.status.site_results import round_results
 from appliance.protocol.metric_noise import Margins
@@ -159,6 +160,8 @@ def lineage_view(
             transfer_s=model.times.transfer_s if model.times else None,
             waiting_s=model.waiting_s,
             study_round=study_rounds.get(model.version),
+            revision=revision_number(state, model.round),
+            study_digest=state.study_in(model.round).digest,
         )
 
     return [entry(model) for model in models]

@@ -51,7 +51,7 @@ def _find_contributions(state: StudyState, version: Version) -> _Contributions:
     for rounds in groups:
         model = rounds[0]
         all_reports = _round_reports(state, model)
-        reports = state.study.of_training_sites(all_reports)
+        reports = state.study_in(model.round).of_training_sites(all_reports)
         weights = site_weights(reports, state.study.aggregation)
         total_weight = sum(weights.values())
         if len(all_reports) < model.updates:  # a site has left since, and its weight is not the others'

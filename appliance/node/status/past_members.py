@@ -7,6 +7,7 @@ from appliance.cluster.raft.membership import Membership, decode_membership
 from appliance.common.ids import NodeName
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import GlobalModel
+from appliance.protocol.study import Study
 
 
 class PastMembers:
@@ -29,14 +30,15 @@ class PastMembers:
 
     def was_member(self, site: NodeName, state: StudyState, model: GlobalModel) -> bool | None:
         """Return whether a site of the study was a member in a model's round; None if the history is ambiguous."""
+        study = state.study_in(model.round)
         is_voter_at: dict[int, bool] = {}  # by the position of each membership that the round may have had
         # A study that records its members lists a site only after that site's first admission.
-        may_be_listed = bool(state.study.privacy.sites) or not state.progress.members
+        may_be_listed = bool(study.privacy.sites) or not state.progress.members
         for position, membership in enumerate(self._memberships):
             is_voter = site in membership.voters
             if is_voter:
                 may_be_listed = True
-            if may_be_listed and _matches_entry(membership, state, model):
+            if may_be_listed and _matches_entry(membership, study, model):
                 is_voter_at[position] = is_voter
 
         in_term = self.positions_in_term(model.term)
@@ -49,11 +51,11 @@ class PastMembers:
         return possible_answers.pop()
 
 
-def _matches_entry(membership: Membership, state: StudyState, model: GlobalModel) -> bool:
+def _matches_entry(membership: Membership, study: Study, model: GlobalModel) -> bool:
     """Return whether a membership agrees with the number of members and the absent sites in a model's entry."""
-    voters = {node for node in membership.voters if state.study.includes(node)}
+    voters = {node for node in membership.voters if study.includes(node)}
     # An entry also counts the learners that are demoted members.
-    learners = {node for node in membership.learners if state.study.includes(node)}
+    learners = {node for node in membership.learners if study.includes(node)}
     everyone = voters | learners
 
     count_fits = len(voters) <= model.members <= len(everyone)

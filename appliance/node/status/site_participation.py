@@ -12,6 +12,7 @@ from appliance.common.ids import NodeName, Version
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.past_members import PastMembers
+from appliance.node.status.revision_history import approvals_in, is_training_site
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.sdk.views.studies import ParticipationView
 
@@ -30,7 +31,7 @@ def absences(state: StudyState, model: GlobalModel) -> dict[NodeName, SiteAbsenc
     """Return an entry's absences for display. Unlike the log, they tell undecided sites from sites that refused."""
     reasons: dict[NodeName, SiteAbsence] = {}
     for site, reason in model.absent.items():
-        has_refused = reason == "approval" and state.approvals.get(site) is False
+        has_refused = reason == "approval" and approvals_in(state, model.round).get(site) is False
         reasons[site] = "refused" if has_refused else reason
     return reasons
 
@@ -40,9 +41,9 @@ def site_participation(
 ) -> dict[NodeName, ParticipationView]:
     """Return each site's participation in the training rounds, also if the site has left.
 
-    The result is cached until the lineage, the members, the approvals or the voter history change.
+    The result is cached until the lineage, the members, the approvals, the settings or the voter history change.
     """
-    key = state.lineage.next_version, frozenset(members), dict(state.approvals), history
+    key = state.lineage.next_version, frozenset(members), dict(state.approvals), state.digest, history
     if state.lineage in _cache:
         cached_key, cached_views = _cache[state.lineage]
         if cached_key == key:
@@ -110,7 +111,7 @@ def participation_key(state: StudyState, model: GlobalModel) -> object:
     joined = sum(1 for since in state.progress.joined.values() if since <= model.round)
     cohort = state.cohorts.get(model.base or "")
     absent = tuple(model.absent.items())
-    return model.members, model.updates, joined, cohort, absent
+    return model.study_digest, model.members, model.updates, joined, cohort, absent
 
 
 def _participation_views(
@@ -149,7 +150,7 @@ def _participation_views(
             absences=missed,
             left_out=_left_out_reason(state, site, recent) if site in members else None,
             since_round=None if is_complete else first_round,
-            trains=state.study.trains_at(site),
+            trains=is_training_site(state, site),
         )
 
     return {site: view(site) for site in sorted(counts)}
@@ -157,11 +158,13 @@ def _participation_views(
 
 def round_outcomes(state: StudyState, model: GlobalModel, past: PastMembers) -> dict[NodeName, _Outcome]:
     """Return the outcome of one round for its sites. An entry names the absent sites, but only counts the others."""
-    if state.initial_sites:
+    if named_sites := state.study_in(model.round).privacy.sites:
+        sites = set(named_sites)
+    elif state.progress.members:
         joined = [site for site, since in state.progress.joined.items() if since <= model.round]
-        sites = {*state.initial_sites, *joined}
+        sites = {*state.progress.members, *joined}
     else:
-        sites = {*state.approvals, *model.absent}
+        sites = {*approvals_in(state, model.round), *model.absent}
     absent = absences(state, model)
     outcomes: dict[NodeName, _Outcome] = {site: reason for site, reason in absent.items() if site in sites}
 

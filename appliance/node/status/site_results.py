@@ -6,6 +6,7 @@ from appliance.aggregation.norm_limits import limited_sites, site_weights
 from appliance.common.ids import NodeName, Version
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.model_weights import site_contributions
+from appliance.node.status.revision_history import evaluating_revision
 from appliance.protocol.metric_noise import Margins
 from appliance.sdk.views.models import SiteResultView
 
@@ -46,7 +47,7 @@ def _evaluating_round(state: StudyState, version: Version) -> dict[NodeName, Sit
     if not reports:
         return {}
 
-    training = state.study.of_training_sites(reports)
+    training = evaluating_revision(state, version).study.of_training_sites(reports)
     settings = state.study.aggregation
     weights = site_weights(training, settings)
     limited = limited_sites(training, settings)

@@ -12,6 +12,7 @@ from appliance.federation.studies.site_metrics import MIN_VOTING_SITES
 from appliance.federation.studies.site_outliers import find_outliers
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
 from appliance.node.status.problem_views import report
+from appliance.node.status.revision_history import evaluating_revision, find_metric_breaks
 from appliance.protocol.metrics import ACCURACY, LOSS, describe_deterioration
 from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
 from appliance.protocol.stored_texts import display_text, parse_stepless_sites
@@ -32,7 +33,9 @@ def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], 
     Once a study has finished, nothing can be remedied, so all its problems become notes.
     """
     study = state.study
-    findings = [*pause_problems(state, table.TRAINING_PAUSED), *_site_problems(state), *_metric_problems(state)]
+    # Nothing remains to be done about a site that an amendment has removed.
+    site_problems = [problem for problem in _site_problems(state) if study.includes(problem.node or "")]
+    findings = [*pause_problems(state, table.TRAINING_PAUSED), *site_problems, *_metric_problems(state)]
 
     problems = []
     notes = []
@@ -81,7 +84,7 @@ def _describe_deterioration(state: StudyState) -> str:
     study = state.study
     if state.state != "finished" or not task_type(study.task).runs_program:
         return ""
-    if study.privacy.epsilon is not None or state.progress.data.validation_changes:
+    if study.privacy.epsilon is not None or state.progress.data.validation_changes or find_metric_breaks(state):
         return ""
 
     lineage = state.lineage
@@ -121,7 +124,7 @@ def _site_problems(state: StudyState) -> Iterator[ProblemView]:
     large = {}  # likewise, with the norm as a multiple of the median
     recent_versions = sorted(history.reports)[-RECENT_ROUNDS:]
     for version in recent_versions:
-        reports = state.study.of_training_sites(history.reports[version])
+        reports = evaluating_revision(state, version).study.of_training_sites(history.reports[version])
         for site in limited_sites(reports, state.study.aggregation):
             limited[site] = version
         for site, multiple in large_norms(reports, state.study.aggregation).items():

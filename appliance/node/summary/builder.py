@@ -55,7 +55,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
     if best is None or model is None:
         return summary
 
-    outcome = find_outcome(state.initial)
+    outcome = find_outcome(state)
     parts = site_parts(view, state, best, history)
     roles = {part.site: part.role for part in parts if part.evaluated is not False}
     reports = _site_metrics(state, best)
@@ -142,7 +142,7 @@ def _pooled_performance(
     return build_performance(
         name,
         metrics,
-        find_outcome(state.initial),
+        find_outcome(state),
         role=role,
         sites=list(roles),
         margins=margins,
@@ -169,7 +169,7 @@ def _role_groups(
 
 
 def _group_performance(state: StudyState, name: str, role: Role, group: SiteGroup) -> Performance:
-    outcome = find_outcome(state.initial)
+    outcome = find_outcome(state)
     metrics, margins = state.with_margins(group.metrics(outcome), len(group.sites))
     performance = build_performance(name, metrics, outcome, role=role, sites=list(group.sites), margins=margins)
     if outcome != "binary":

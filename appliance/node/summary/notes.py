@@ -8,6 +8,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.state import StudyState
+from appliance.node.status.revision_history import is_training_site
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
 from appliance.node.summary.suppression import Suppression
 from appliance.protocol.metric_noise import MARGIN_NOTE
@@ -61,7 +62,7 @@ def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
     elif "internal" in roles:
         yield Note("The internal rows selected the model, so their metrics are optimistic.", "detail")
 
-    validating = [part.site for part in evaluating if not study.trains_at(part.site)]
+    validating = [part.site for part in evaluating if not is_training_site(state, part.site)]
     if selecting := [site for site in validating if may_have_selected(state, site)]:
         names = format_names(selecting)
         yield Note(f"The validation at {names} is not external, because pooled metrics selected the model.")
@@ -153,7 +154,7 @@ def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
             "The figures describe the global model. A site's personalized model may predict otherwise.", "method"
         )
 
-    outcome = find_outcome(state.initial)
+    outcome = find_outcome(state)
     if _has_site_means(summary, state):
         yield _site_mean_note(summary)
     if outcome == "classes" and "auroc" in summary.metrics:

@@ -7,6 +7,8 @@ from msgspec import UNSET
 
 from appliance.aggregation.score_statistics import merge_small_bins
 from appliance.common.ids import NodeName
+from appliance.federation.studies.state import StudyState
+from appliance.node.status.revision_history import evaluating_revision
 from appliance.node.summary.confusion import Confusion, find_confusion
 from appliance.node.summary.estimates import (
     COVERAGE,
@@ -27,7 +29,6 @@ from appliance.node.summary.intervals import (
 from appliance.protocol.metric_noise import Margins
 from appliance.protocol.metrics import REGRESSION_MEANS, REPORTED_PROPORTIONS
 from appliance.protocol.model_metadata import Metrics, ScoreStatistics
-from appliance.protocol.study import InitialModel
 from appliance.sdk.views.summary import CalibrationPoint, Estimate, Performance, Role
 
 Outcome = Literal["binary", "classes", "regression", "other"]
@@ -43,7 +44,10 @@ _MIN_EXPECTED_EVENTS = 1e-6
 """A model that expects fewer events has no useful ratio of observed to expected events."""
 
 
-def find_outcome(initial: InitialModel) -> Outcome:
+def find_outcome(state: StudyState) -> Outcome:
+    """Return the outcome of the best model's metrics. An amendment can change the names of a script's metrics."""
+    best = state.lineage.tracker.best
+    initial = state.initial if best is None else evaluating_revision(state, best.version).initial
     if initial.classes == 2 and not initial.is_multi_label:
         return "binary"
     if initial.classes:

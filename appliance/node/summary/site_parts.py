@@ -10,12 +10,14 @@ from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.best_model import EvaluatedModel
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.past_members import PastMembers
+from appliance.node.status.revision_history import evaluating_revision, is_training_site
 from appliance.node.status.site_participation import participation_in_model, round_outcomes
 from appliance.sdk.views.studies import ParticipationView, StudyView
 from appliance.sdk.views.summary import Role, SitePart
 
 _NO_METRICS = "it has too few validation rows{hint}, or reported no metrics"
 _NOT_IN_ROUND = "it was not in the round"
+_NOT_IN_REVISION = "it was not a site of that revision"
 
 _Evaluation = tuple[bool | None, str]
 """The fields ``evaluated`` and ``reason`` of a ``SitePart``."""
@@ -31,6 +33,7 @@ def site_parts(
         participation = view.participation  # a long lineage has dropped the best model's rounds
 
     evaluations = _evaluations(state, best, history)
+    evaluating_study = evaluating_revision(state, best.version).study
 
     parts = []
     for site in sorted({*view.sites, *participation, *(evaluations or ())}):
@@ -38,7 +41,8 @@ def site_parts(
         evaluated: bool | None = None
         reason = ""
         if evaluations is not None:
-            evaluated, reason = evaluations.get(site, (False, _NOT_IN_ROUND))
+            default_reason = _NOT_IN_ROUND if evaluating_study.includes(site) else _NOT_IN_REVISION
+            evaluated, reason = evaluations.get(site, (False, default_reason))
 
         role = _find_role(view, state, site)
         part = SitePart(site=site, role=role, trained=trained, training=training, evaluated=evaluated, reason=reason)
@@ -48,7 +52,7 @@ def site_parts(
 
 def _find_role(view: StudyView, state: StudyState, site: NodeName) -> Role:
     study = state.study
-    if not study.is_evaluation_only and (study.trains_at(site) or may_have_selected(state, site)):
+    if not study.is_evaluation_only and (is_training_site(state, site) or may_have_selected(state, site)):
         return "internal"
     if study.initial is None:
         return "external"
@@ -72,7 +76,7 @@ def _training(
         if site in view.data.trained_sites:
             return True, "trained in an earlier study"
         return False, "did not train"
-    if not state.study.trains_at(site):
+    if not is_training_site(state, site):
         return False, "validation only"
     if past is None:
         return False, "trained in no round"
@@ -148,7 +152,7 @@ def _describe_missing(parts: Iterable[SitePart], state: StudyState) -> str:
     """Name the sites that should have trained or evaluated the model, but did not. Equal reasons are given once."""
     sites_by_gap: defaultdict[str, list[NodeName]] = defaultdict(list)
     for part in parts:
-        should_train = state.study.trains_at(part.site) and not state.study.is_evaluation_only
+        should_train = is_training_site(state, part.site) and not state.study.is_evaluation_only
         has_not_trained = should_train and part.trained is False
         has_not_evaluated = part.evaluated is False
 

@@ -8,6 +8,7 @@ from appliance.protocol.requirements import recorded_requirements
 from appliance.protocol.study import Study
 from appliance.sdk.methods import data, model
 from appliance.sdk.methods.privacy import privacy_facts
+from appliance.sdk.methods.revisions import describe_script, revision_digests, revision_facts
 from appliance.sdk.views.methods import Fact, Methods
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.image_options import parse_image_options
@@ -44,6 +45,10 @@ def _model_facts(details: StudyDetails, task: Methods) -> Iterator[Fact]:
         yield from _source_facts(details.source_settings, task)
     else:
         yield from task.model
+        if len(details.revisions) > 1:
+            yield from revision_facts(details.revisions)
+        elif script := describe_script(study):
+            yield "Script", script
         yield from model.training_facts(study)
     if details.norm_limit is not None:
         yield "Norm limit", model.describe_norm_limit(details.norm_limit)
@@ -92,6 +97,8 @@ def _undescribed_task(text: str) -> Methods:
 def _digests(details: StudyDetails) -> Iterator[Fact]:
     task = details.study.task
     yield "Study", details.digest
+    if len(details.revisions) > 1:
+        yield from revision_digests(details.revisions)
     if details.initial_model is not None and details.study.kind.has_model:
         yield "Initial model", details.initial_model
     if details.source_model is not None:

@@ -19,6 +19,7 @@ from mlflow.exceptions import MlflowException
 from appliance.common.errors import TrackerError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.metrics import MetricSpec
+from appliance.protocol.study import Study
 from appliance.sdk.tracking.results import Result
 from appliance.sdk.views.studies import StudyDetails, StudyView
 
@@ -34,6 +35,8 @@ _UNSAFE_KEY_CHARACTER = re.compile(r"[^\w .-]|\.(?![\w])")
 class MlflowRun:
     """A study's run. Its parameters are the study's settings, and its steps are the rounds.
 
+    A parameter can't change, so those that a revision has changed get its number as a prefix: ``revision_2.``.
+
     Attributes:
         location: the experiment and the run's ID, for display.
     """
@@ -43,6 +46,7 @@ class MlflowRun:
         self._uri = uri
         self._pending: dict[tuple[str, int], Metric] = {}
         """Values that wait for a retry. By then, the cluster may have dropped a site's results."""
+        self._logged_settings: set[str] = set()
 
         experiment = os.environ.get("MLFLOW_EXPERIMENT_NAME") or cluster
         with self._reporting_errors():
@@ -61,7 +65,7 @@ class MlflowRun:
             experiment_id = experiment.experiment_id
 
         # A deleted study can be started again with the same digest.
-        identity = f"{details.digest}@{details.at}"
+        identity = f"{details.study.first_digest}@{details.at}"
         runs = self._client.search_runs([experiment_id], f"tags.`{_ID_TAG}` = '{identity}'", max_results=1)
         if runs:
             return str(runs[0].info.run_id)
@@ -79,10 +83,10 @@ class MlflowRun:
         return written
 
     def _log_settings(self, details: StudyDetails) -> None:
-        settings = msgspec.json.decode(msgspec.json.encode(details.study))
-        texts = dict(_flatten(settings))
-        params = [Param(key, text) for key, text in texts.items()]
-        self._client.log_batch(self._run_id, params=params)
+        params = [Param(key, text) for key, text in _settings(details) if key not in self._logged_settings]
+        if params:
+            self._client.log_batch(self._run_id, params=params)
+            self._logged_settings.update(param.key for param in params)
 
     def update(self, details: StudyDetails, results: Iterable[Result]) -> None:
         """Log the values that the run lacks, and the study's state. Raises TrackerError."""
@@ -109,6 +113,7 @@ class MlflowRun:
             self._add_pending(by_key, step=round_, committed_at=entry.committed_at)
 
         with self._reporting_errors():
+            self._log_settings(details)
             metrics = list(self._pending.values())
             run_tags = [RunTag(key, value) for key, value in tags.items()]
             self._client.log_batch(self._run_id, metrics, tags=run_tags)
@@ -116,6 +121,8 @@ class MlflowRun:
             self._pending.clear()
             if view.state == "finished":
                 self._client.set_terminated(self._run_id, end_time=_ms(last_commit))
+            elif len(details.revisions) > 1:  # an amendment may have extended a finished study
+                self._client.update_run(self._run_id, status="RUNNING")
 
     def _add_pending(self, values: Mapping[str, float], *, step: int, committed_at: float) -> None:
         """Queue the values of one step that are neither written nor pending."""
@@ -158,6 +165,29 @@ def _describe_status(error: Exception) -> str:
         if response is not None and hasattr(response, "status_code"):
             status = response.status_code
     return "" if status == HTTPStatus.OK else f"HTTP {status}: "
+
+
+def _settings(details: StudyDetails) -> Iterator[tuple[str, str]]:
+    """Yield the key and the text of each of the first settings, and of each change by a revision."""
+    first = details.revisions[0].study if details.revisions else details.study
+    previous = _flatten_study(first)
+    yield from previous.items()
+
+    for revision in details.revisions[1:]:
+        if revision.last_round < revision.first_round:
+            continue  # without a round, it can be withdrawn without a trace, and another can take its number
+
+        current = _flatten_study(revision.study)
+        for key in sorted(current.keys() | previous.keys()):
+            if current.get(key) != previous.get(key):
+                yield f"revision_{revision.number}.{key}", current.get(key, "unset")
+        previous = current
+
+
+def _flatten_study(study: Study) -> dict[str, str]:
+    settings = msgspec.json.decode(msgspec.json.encode(study))
+    settings.pop("amends", None)
+    return dict(_flatten(settings))
 
 
 def _flatten(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

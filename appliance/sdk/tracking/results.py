@@ -1,6 +1,6 @@
 """A study's lineage as flat results by round, which every export writes."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -26,7 +26,7 @@ _ROUND_VALUES = (
 )
 _SITE_VALUES = ("samples", "share", "norm")
 _RATES = ("sensitivity", "specificity", "calibration_error")
-_RESERVED = {*KEY_COLUMNS, NOTE_COLUMN, *_ROUND_VALUES, *_SITE_VALUES, "validation_samples"}
+_RESERVED = {*KEY_COLUMNS, NOTE_COLUMN, *_ROUND_VALUES, *_SITE_VALUES, "validation_samples", "revision"}
 
 
 class Result(NamedTuple):
@@ -45,8 +45,9 @@ class Result(NamedTuple):
     values: dict[str, float]
 
 
-def study_results(lineage: Iterable[LineageEntry], *, by_site: bool) -> Iterator[Result]:
+def study_results(lineage: Sequence[LineageEntry], *, by_site: bool) -> Iterator[Result]:
     """Yield each version's pooled result, and with ``by_site`` also the results that the sites have shared."""
+    is_amended = any(entry.revision > 1 for entry in lineage)
     has_begun = False
     for entry in lineage:
         round_ = _curve_round(entry, has_begun=has_begun)
@@ -54,6 +55,8 @@ def study_results(lineage: Iterable[LineageEntry], *, by_site: bool) -> Iterator
             has_begun = True
 
         pooled_values = _metric_values(entry.metrics, entry.margins) | _numbers(entry, _ROUND_VALUES)
+        if is_amended:
+            pooled_values["revision"] = entry.revision
         yield Result(entry=entry, round=round_, site=None, values=pooled_values)
 
         if by_site:

@@ -46,6 +46,8 @@ class DataView(Struct, frozen=True, kw_only=True):
         known_from: the version from which ``validation_changes`` is complete; None if the sites don't report changes.
         validation_set: the validation set of the best model; empty without a best model.
         changed_at: a rollback to a lower version may make a site repeat a round on changed data.
+        amended_at: for each revision that changed the code or the sites, its number by the first version that it
+            evaluated. The pooled metrics before and from that version are not comparable.
         selection_warning: the note that selection has restarted, with the former best models; empty if it has not.
         trained_sites: the sites whose updates may be in the initial model or its ancestors; None if that is unknown,
             or if the study has no initial model.
@@ -60,11 +62,16 @@ class DataView(Struct, frozen=True, kw_only=True):
     known_from: Version | None = None
     validation_set: ValidationSet = {}
     changed_at: Version = 0
+    amended_at: dict[Version, int] = {}
     selection_warning: str = ""
     trained_sites: list[NodeName] | None = None
     selecting_sites: list[NodeName] | None = None
     rows_per_person: int = 0
     limits_rows_per_person: bool = False
+
+    def comparable_revision(self, version: Version) -> int:
+        """Return the first revision whose pooled metrics are comparable with those of ``version``."""
+        return max((number for first, number in self.amended_at.items() if first <= version), default=1)
 
     def last_validation_change(self, version: Version) -> Version | None:
         """Return the first version that was evaluated on the same data as ``version``; None if that is unknown."""

@@ -5,7 +5,10 @@ from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import IMAGE_TASK, Privacy, Rounds, TaskSettings
+from appliance.protocol.study import Amends, Study
 from appliance.sdk.methods.builder import describe_methods
+from appliance.sdk.methods.revisions import summarize_revisions
+from appliance.sdk.views.amendments import RevisionView
 from appliance.sdk.views.methods import Predictor
 from tests.unit.node.api.entries import LOANS, details
 
@@ -86,3 +89,31 @@ def test_evaluation_of_unseen_rows_is_told_from_one_of_the_validation_set():
     studies = [replace(LOANS, rounds=rounds) for rounds in (Rounds(last=0), Rounds(last=0, rows="unseen"))]
     texts = {dict(describe_methods(details(study)).split)["Evaluated rows"] for study in studies}
     assert len(texts) == 2
+
+
+def script_study(code, *arguments):
+    options = {"script": "train.py", "arguments": list(arguments)}
+    return Study("s", task=TaskSettings("script", bundle=compute_digest(code), options=options))
+
+
+def test_methods_of_a_script_have_its_arguments():
+    methods = describe_methods(details(script_study(b"1", "--lr", "0.1")))
+    assert dict(methods.model)["Script"] == "train.py --lr 0.1"
+
+
+def test_methods_of_an_amended_script_have_the_rounds_the_arguments_and_the_code_of_each_revision():
+    first = script_study(b"1", "--lr", "0.1")
+    second = replace(script_study(b"2", "--lr", "0.5"), amends=Amends(2, first.digest, first.digest))
+    shared = {"by": "a", "at": 0.0, "base_version": 0}
+    revisions = [
+        RevisionView(number=1, study=first, digest=first.digest, first_round=1, last_round=4, **shared),
+        RevisionView(number=2, study=second, digest=second.digest, first_round=5, last_round=7, **shared),
+    ]
+
+    methods = describe_methods(replace(details(second), revisions=revisions))
+
+    model = dict(methods.model)
+    assert all(part in model["Revision 1"] for part in ("1 to 4", "--lr 0.1"))
+    assert all(part in model["Revision 2"] for part in ("5 to 7", "--lr 0.5"))
+    assert {first.digest, second.digest, first.task.bundle, second.task.bundle} <= set(dict(methods.digests).values())
+    assert all(part in summarize_revisions(revisions)[2] for part in ("code", "arguments"))

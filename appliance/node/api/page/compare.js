@@ -252,7 +252,7 @@ function flatten(settings, prefix = "") {
 
 /** Return a study's settings by key. A script has its own hyperparameters, so the defaults don't describe it. */
 function settingsOf({ study, file }) {
-  const settings = new Map(flatten(study));
+  const settings = new Map(flatten({ ...study, amends: study.amends ? { revision: study.amends.revision } : null }));
   if (study.task.name !== "script") return settings;
 
   for (const key of SCRIPT_HYPERPARAMETERS) {

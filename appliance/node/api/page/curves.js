@@ -129,6 +129,7 @@ function describe(study, points, point, metric) {
   const paired = pairedMetric(study, points, metric);
   if (paired && point.metrics) facts.push(evaluationText(point, paired));
   facts.push(originText(point));
+  if (points.at(-1).revision) facts.push(`revision ${point.revision ?? 1}`);
   if (point.version === study.best?.version) facts.push("best model");
   if (store.report) return facts.join(" · ");
 
@@ -163,6 +164,18 @@ function rollbackRules(x, points) {
   return [...roundsByColumn.values()].map((round) => rule(x, round, "rollback"));
 }
 
+/** Mark each model from which a revision has continued. A point of the first revision has no `revision`. */
+function amendmentRules(x, points) {
+  const bases = points.slice(0, -1).filter((point, index) => point.revision !== points[index + 1].revision);
+  return bases.map(({ round }) => rule(x, round, "amendment"));
+}
+
+/** Return the first revision whose metrics are comparable with a version's, as `DataView.comparable_revision` does. */
+function comparableRevision(study, version) {
+  const breaks = Object.entries(study.data?.amended_at ?? {}).filter(([first]) => Number(first) <= version);
+  return Math.max(1, ...breaks.map(([, revision]) => revision));
+}
+
 function isBetter(study, value, other) {
   return study.better === "higher" ? value > other : value < other;
 }
@@ -185,11 +198,13 @@ function drawPlot(study, points, bestPoint, metric, size) {
   const y = metricScale(metric, allSeries, { required, parts: size.yParts });
 
   const rollbacks = rollbackRules(x, points);
+  const amendments = amendmentRules(x, points);
   const marks = h(
     "g",
     {},
     hasMargins && band(x, y, lower, upper),
     rollbacks,
+    amendments,
     paired && line(x, y, trainingPairs, "training-loss"),
     line(x, y, pairs),
     hasBest && dot(x, y, [bestPoint.round, bestValue], { kind: "best", radius: size.bestRadius }),
@@ -198,7 +213,8 @@ function drawPlot(study, points, bestPoint, metric, size) {
   const isBestSurpassed = pairs.some(([, value]) => isBetter(study, value, bestValue));
   const offScaleCount = [...pairs, ...trainingPairs].filter(([, value]) => isOffScale(y, value)).length;
   const hasRollbacks = rollbacks.length > 0;
-  return { x, y, marks, paired, isBestSurpassed, hasMargins, hasBest, hasRollbacks, offScaleCount };
+  const hasAmendments = amendments.length > 0;
+  return { x, y, marks, paired, isBestSurpassed, hasMargins, hasBest, hasRollbacks, hasAmendments, offScaleCount };
 }
 
 function cachedPlot(study, points, metric, size) {
@@ -217,6 +233,9 @@ function cursorMarks(x, y, point, metric) {
 }
 
 function bestModelLabel(study, plot, metric) {
+  const revision = comparableRevision(study, study.best.version);
+  if (revision > 1 && plot.isBestSurpassed) return `best model under revision ${revision} or later`;
+
   const looksSuboptimal = metric === watchedMetric(study) && plot.isBestSurpassed && !plot.hasMargins;
   const isVoted = Object.keys(study.site_results).length > 1;
   if (looksSuboptimal && isVoted) return "best model by the sites' vote, not by the pooled value";
@@ -236,6 +255,7 @@ function mainCurveTitle(study, plot, metric) {
     plot.hasBest && legendEntry("best", bestModelLabel(study, plot, metric)),
     plot.hasMargins && legendEntry("whisker", "99 % margin of DP noise"),
     plot.hasRollbacks && legendEntry("rollback", "rollback"),
+    plot.hasAmendments && legendEntry("amendment", "amendment"),
     plot.offScaleCount > 0 && legendEntry("beyond", `${plural(plot.offScaleCount, "value")} off the scale`),
   );
   return h("div", { class: "chart-title" }, h("p", {}, title), curveLegend);

@@ -65,7 +65,7 @@ function cached(resource, study, { dependencies = null, load }) {
   const entry = cache.get(study.name);
 
   const startedAt = Math.round(store.status.at - study.age_s);
-  const key = JSON.stringify([startedAt, study.state, dependencies]);
+  const key = JSON.stringify([startedAt, study.state, study.revision, study.amendment?.digest, dependencies]);
   if (entry.key === key || store.disconnected) return entry;
 
   store.isLoading = true;
@@ -143,7 +143,8 @@ export function detailsOf(study) {
 
 export function methodsOf(study) {
   return cached("methods", study, {
-    dependencies: [study.epsilon, study.guarantee],
+    // The methods of an amended study have each revision's rounds.
+    dependencies: [study.epsilon, study.guarantee, study.revision > 1 && study.trained_rounds],
     load: () => getJson("v1/methods", { study: study.name }),
   });
 }

@@ -244,6 +244,33 @@ function approvalCard(study) {
   );
 }
 
+function amendmentRow(amendment, site, decision) {
+  const notes = new Map(Object.entries(amendment.notes));
+  return { key: site, cells: [siteName(site), decision, notes.get(site) ?? "–"] };
+}
+
+function amendmentCard(study) {
+  const { amendment } = study;
+  if (!amendment) return null;
+
+  const rows = [
+    ...amendment.undecided.map((site) => amendmentRow(amendment, site, h("b", {}, "not decided"))),
+    ...amendment.refused_by.map((site) => amendmentRow(amendment, site, h("b", {}, "refused"))),
+    ...amendment.approved_by.map((site) => amendmentRow(amendment, site, "approved")),
+  ];
+  return card(
+    { id: "amendment", title: "Pending amendment", subtitle: capitalize(amendment.text) },
+    table("Decision of each site on the amendment", ["Site", "Decision", "Note"], rows, { kind: "words wrapped" }),
+    note(
+      `Proposed by ${amendment.by}, `,
+      relativeTime(amendment.at),
+      ". ",
+      h("a", { href: viewLink(study, "review") }, "The review"),
+      " has the changes, and the commands.",
+    ),
+  );
+}
+
 function settingsCard(detailsEntry) {
   const header = { id: "settings", title: "Settings", subtitle: "The study file; most defaults are omitted" };
   if (!detailsEntry.value) return card(header, pending(detailsEntry));
@@ -265,7 +292,9 @@ function unknownStudy(name) {
 function taskNote(study, details) {
   const kind = study.is_analysis ? "Analysis" : "Task";
   const { task } = details.study;
-  return note(`${kind} ${task.name} on ${task.data} · started by ${details.by}, `, relativeTime(details.at));
+  const revision = study.revision > 1 && ` · revision ${study.revision}`;
+  const origin = `${kind} ${task.name} on ${task.data} · started by ${details.by}, `;
+  return note(origin, relativeTime(details.at), revision);
 }
 
 function viewLink(study, view) {
@@ -284,6 +313,7 @@ function viewLinks(study, current) {
 function showsReview(study, query) {
   if (study.proposal) return true;
   if (query.has("view")) return query.get("view") === "review";
+  if (study.amendment?.undecided.includes(store.status.node)) return true;
   if (study.state === "finished") return false;
   return study.awaits_approval || study.sites[store.status.node]?.absence === "approval";
 }
@@ -398,6 +428,7 @@ function trainingPage(study, detailsEntry) {
   const stackedCards = h("div", { class: "stack" }, sections.importance, timing, approvalCard(study));
   return [
     sections.summary,
+    amendmentCard(study),
     sections.curves,
     siteCurveCard(study, points),
     sections.performance,

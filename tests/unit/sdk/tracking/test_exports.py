@@ -16,11 +16,13 @@ from appliance.cli.study.metrics import _follow
 from appliance.common.errors import OperatorError, TrackerError
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import Metrics
-from appliance.protocol.study import Study
+from appliance.protocol.settings import Rounds
+from appliance.protocol.study import Amends, Study
 from appliance.sdk.tracking.csv_table import render_csv
 from appliance.sdk.tracking.mlflow_run import MlflowRun, _key
 from appliance.sdk.tracking.results import study_results
 from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns
+from appliance.sdk.views.amendments import RevisionView
 from appliance.sdk.views.models import LineageEntry, SiteResultView
 from appliance.sdk.views.studies import StudyDetails
 
@@ -122,6 +124,34 @@ def test_follow_outlasts_mlflow_outage_and_loses_no_value(tmp_path, monkeypatch,
     history = run._client.get_metric_history(run._run_id, "a/loss")
     assert sorted((each.step, each.value) for each in history) == [(1, 3.0), (2, 2.0)]
     assert run._client.get_run(run._run_id).data.tags["p2pfl.epsilon_note"] == AS_REPORTED
+
+
+@pytest.mark.slow
+def test_amended_study_continues_its_mlflow_run(tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.chdir(tmp_path)
+    first = Study("s", rounds=Rounds(last=1))
+    second = replace(first, rounds=Rounds(last=9), amends=Amends(2, first.digest, first.digest))
+    shared = {"by": "a", "at": 0.0, "base_version": 0}
+    revisions = [
+        RevisionView(number=1, study=first, digest=first.digest, first_round=1, last_round=1, **shared),
+        RevisionView(number=2, study=second, digest=second.digest, first_round=2, last_round=2, **shared),
+    ]
+    lineage = [entry(1, 1, 3.0), replace(entry(2, 2, 2.0), revision=2)]
+
+    run_ids = set()
+    for count, state in [(1, "finished"), (2, "training")]:
+        study = revisions[count - 1].study
+        view = SimpleNamespace(text="", best=None, state=state)
+        details = StudyDetails(view, study, study.digest, "a", 0.0, revisions=revisions[:count])
+        run = MlflowRun(f"sqlite:///{tmp_path}/m.db", "c", details)
+        run.update(details, study_results(lineage[:count], by_site=False))
+        run_ids.add(run._run_id)
+
+    (run_id,) = run_ids
+    logged = run._client.get_run(run_id)
+    assert (logged.data.params["rounds.last"], logged.data.params["revision_2.rounds.last"]) == ("1", "9")
+    assert (logged.data.metrics["revision"], logged.info.status) == (2, "RUNNING")
 
 
 @pytest.mark.parametrize(("status", "body"), [(503, b"{}"), (403, b"<html>Sign in</html>")])
