@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Round
-from appliance.federation.studies.revisions import Amendment, Amendments, Revision, Undo
+from appliance.federation.studies.revisions import NO_AMENDMENTS, Amendment, Amendments, Revision, Undo
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
 from appliance.protocol.amendment_rules import (
@@ -261,8 +261,9 @@ def _outdate_metrics(state: StudyState, previous: Study) -> None:
         return
 
     has_other_code = changes_code(previous, state.study)
-    if has_other_code:
-        history = replace(state.progress.sites, reference={}, untrained={})
+    history = state.progress.sites
+    if has_other_code and (history.reference or history.untrained):
+        history = replace(history, reference={}, untrained={})
         state.progress = replace(state.progress, sites=history)
 
     before, after = (_approvers(revision) for revision in state.revisions[-2:])
@@ -281,10 +282,14 @@ def _undo(state: StudyState, undo: Undo) -> None:
     revisions = state.revisions[:-1]
     _set_settings(state, revisions[-1])
 
-    history = replace(state.progress.sites, reference=undo.references.reference, untrained=undo.references.untrained)
-    amendments = Amendments(revisions=revisions if len(revisions) > 1 else ())
+    references = undo.references
+    if references.reference or references.untrained:
+        history = replace(state.progress.sites, reference=references.reference, untrained=references.untrained)
+        state.progress = replace(state.progress, sites=history)
     terms = {site: terms for site, terms in undo.terms.items() if state.approvals.get(site)}
-    state.progress = replace(state.progress, amendments=amendments, sites=history, terms=terms)
+    state.progress = replace(state.progress, terms=terms)
+    _update(state, revisions=revisions if len(revisions) > 1 else (), undo=None)
+
     state.lineage = state.lineage.with_outdated_metrics(is_outdated=undo.has_outdated_metrics)
     if undo.cohort:
         state.cohorts[state.lineage.models[-1].digest] = undo.cohort
@@ -308,4 +313,6 @@ def _reopen(state: StudyState) -> None:
 
 def _update(state: StudyState, **changes: object) -> None:
     amendments = replace(state.progress.amendments, **changes)
+    if amendments == NO_AMENDMENTS:
+        amendments = NO_AMENDMENTS
     state.progress = replace(state.progress, amendments=amendments)

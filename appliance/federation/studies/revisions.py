@@ -89,3 +89,7 @@ class Amendments(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     pending: Amendment | None = None
     revisions: tuple[Revision, ...] = ()
     undo: Undo | None = None
+
+
+NO_AMENDMENTS = Amendments()
+"""msgspec omits a default only if it is this very object, and all nodes must encode equal states alike."""

@@ -14,7 +14,7 @@ from appliance.common.ids import Digest, NodeName, Round, StudyName, Version, st
 from appliance.federation.studies.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
 from appliance.federation.studies.data_history import MAX_FREQUENT_RESTARTS, DataHistory
 from appliance.federation.studies.lineage import RETAINED_ENTRIES, Lineage, SavedLineage
-from appliance.federation.studies.revisions import Amendment, Amendments, Revision
+from appliance.federation.studies.revisions import NO_AMENDMENTS, Amendment, Amendments, Revision
 from appliance.federation.studies.rollback_reasons import TIMEOUT_REASONS
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteHistory, Vote
@@ -132,7 +132,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     joined: dict[NodeName, Round] = {}
     data: DataHistory = DataHistory()
     terms: dict[NodeName, ApprovalTerms] = {}
-    amendments: Amendments = Amendments()
+    amendments: Amendments = NO_AMENDMENTS
 
 
 @dataclass(slots=True)

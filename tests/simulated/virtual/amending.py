@@ -24,6 +24,7 @@ async def amend(cluster, site, name, **changes):
     """Propose an amendment at a site, which implies that site's approval. Raises OperatorError."""
     study = amended(state_at(cluster, site, name), **changes)
     allow(cluster, site, study)
+    cluster.observer.amended.add(name)
     await run_at_node(cluster, site, cluster[site].amend_study(study))
     return study
 

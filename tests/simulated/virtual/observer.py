@@ -89,6 +89,7 @@ class Observer:
         finished: each node's latest finished run of each study, by its base's round and digest. It is not repeated.
         approvals: the approved studies of each site, except for sites that accept all studies.
         sums: the cohort whose sum was unmasked, by round and base model.
+        amended: the studies for which an amendment was proposed. Their runs may be repeated.
     """
 
     training_s: Callable[[Random, NodeName], float]
@@ -105,7 +106,7 @@ class Observer:
     approvals: set[tuple[NodeName, Digest]] = field(default_factory=set)
     deliveries: list[Delivered] = field(default_factory=list)
     sums: dict[tuple[Round, Digest], bytes] = field(default_factory=dict)
-    _settings: dict[NodeName, dict[StudyName, Digest]] = field(default_factory=dict)
+    amended: set[StudyName] = field(default_factory=set)
     _unmasked_models: dict[bytes, Digest] = field(default_factory=dict)
     _masked: dict[bytes, dict[NodeName, bytes]] = field(default_factory=dict)
     _envelopes: dict[bytes, NodeName] = field(default_factory=dict)
@@ -135,7 +136,6 @@ class Observer:
         accepts_all = node._config.studies.accept == "all"
         store = jobs.store_update
         has_ended = node._core._has_ended_here
-        settings = self._settings.setdefault(name, {})
         batch_seconds: dict[StudyName, float] = {}
         runs: dict[StudyName, tuple[Round, Digest]] = {}
         interrupted_at: dict[object, float] = {}
@@ -149,8 +149,7 @@ class Observer:
             job = max(earlier, default=order.round), order.base
             runs[order.study.name] = job
             is_new = self.finished.get(name, {}).get(order.study.name) != job
-            is_new = is_new or settings.get(order.study.name) != order.study.digest  # an amendment replaces the round
-            settings[order.study.name] = order.study.digest
+            is_new = is_new or order.study.name in self.amended  # an amendment can replace a round
             self._expect(is_new, f"invariant 5: {name} repeats a finished training run: {job}")
             self.trained.append((name, order.round, order.base))
             self.starting = order
@@ -194,7 +193,7 @@ class Observer:
             study = assignment.order.study.name
             batch_s = batch_seconds.get(study, 0.0)
             is_repeated = 0 < assignment.fraction_done <= resumes_after.get(study, 0.0)
-            is_repeated = is_repeated and name not in self.failed_writers
+            is_repeated = is_repeated and name not in self.failed_writers and study not in self.amended
             self._expect(not is_repeated, f"{name} repeats the mini-batches of an interrupted run")
             if batch_s > HUNG_BATCH_S:  # a real node stops waiting for its trainer once the work is cancelled
                 while not assignment.is_done:

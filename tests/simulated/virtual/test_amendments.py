@@ -72,6 +72,8 @@ async def test_study_trains_while_sites_decide_and_loses_no_round(tmp_path):
         old, new = trained_models(cluster)[rounds : rounds + 2]
         assert (old.updates, old.study_digest) == (3, revision.first_digest)
         assert (new.updates, new.study_digest, new.base) == (4, revision.digest, old.digest)
+        bases = [base for site, _, base in cluster.observer.trained if site == "node1"]
+        assert bases.count(old.base) == bases.count(new.base) == 1
 
 
 @pytest.mark.parametrize(

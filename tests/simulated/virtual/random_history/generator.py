@@ -28,7 +28,7 @@ from tests.simulated.virtual.outages import RECONNECT_S
 from tests.simulated.virtual.random_history import checks, study_mix
 from tests.simulated.virtual.random_history.faults import FAULTS, NOTHING, REPAIRS, clear_all_faults
 from tests.simulated.virtual.random_history.history import History, NoTargetError
-from tests.simulated.virtual.random_history.operator_actions import MEMBER_ACTIONS, STUDY_ACTIONS
+from tests.simulated.virtual.random_history.operator_actions import AMENDMENT_ACTIONS, MEMBER_ACTIONS, STUDY_ACTIONS
 from tests.simulated.virtual.random_history.result_forger import ResultForger
 from tests.simulated.virtual.random_history.site_failures import HUNG_SITES, LASTING_FAILURES, SHORT_OUTAGES, SLOW_SITES
 from tests.simulated.virtual.signature_cache import cached_signatures
@@ -57,7 +57,7 @@ async def _forge_result(history: History) -> None:
     history.forgers.append(ResultForger(history.cluster, history.random))
 
 
-_OPERATOR_ACTIONS = STUDY_ACTIONS | MEMBER_ACTIONS
+_OPERATOR_ACTIONS = STUDY_ACTIONS | MEMBER_ACTIONS | AMENDMENT_ACTIONS
 _FAULTS = {name: functools.partial(_inject, fault) for name, fault in FAULTS.items()} | {"forge": _forge_result}
 ACTIONS = _OPERATOR_ACTIONS | _FAULTS | SHORT_OUTAGES | SLOW_SITES | HUNG_SITES | LASTING_FAILURES
 COUNTED = (*ACTIONS, *study_mix.FEATURES, "a forged entry", "a study that needs a remedy", "verified evidence")
@@ -117,7 +117,19 @@ def draw_plan(seed: int) -> Plan:
         actions=("start", "start", "start", *actions),
         lasting_failure=lasting_failure,
     )
-    return plan if is_long else _add_slow_sites(plan)
+    return plan if is_long else _add_amendments(_add_slow_sites(plan))
+
+
+def _add_amendments(plan: Plan) -> Plan:
+    """Let half of the histories amend their studies."""
+    random = Random(f"amendments {plan.seed}")
+    if random.random() < 0.5:
+        return plan
+
+    actions = list(plan.actions)
+    for action in ["amend", *random.choices(["amend", *AMENDMENT_ACTIONS], k=3)]:
+        actions.insert(random.randint(len(actions) // 2, len(actions)), action)
+    return dataclasses.replace(plan, actions=tuple(actions))
 
 
 def _add_slow_sites(plan: Plan) -> Plan:

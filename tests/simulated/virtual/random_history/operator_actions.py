@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.consent.approvals import Approvals, VariantApproval
+from appliance.protocol.amendment_rules import find_unamendable_error
 from appliance.protocol.operator_requests import RollBack, SetApproval, SetStudyState
-from tests.simulated.virtual import operators
+from tests.simulated.virtual import amending, operators
 from tests.simulated.virtual.operators import set_approval, submit_request
 from tests.simulated.virtual.random_history.history import History, NoTargetError
 from tests.simulated.virtual.random_history.study_mix import draw_study
@@ -107,6 +108,34 @@ async def _roll_back(history: History) -> None:
     await submit_request(history.cluster, history.site(), RollBack(version, state.study.name))
 
 
+async def _amend(history: History) -> None:
+    """Extend a study, and perhaps add or remove a site. Its sites then approve, or sometimes refuse."""
+    cluster = history.cluster
+    random = history.random
+    known = states(cluster)
+    amendable = [name for name, state in known.items() if not find_unamendable_error(state.study)]
+    state = known[history.choose(amendable)]
+    name = state.study.name
+    site = history.choose(state.approvers(state.sites(history.running)))
+    if name not in cluster[site]._core.studies.by_name:
+        raise NoTargetError
+
+    sites = set(state.study.privacy.sites or ())
+    if sites and random.random() < 0.6:
+        sites ^= {history.choose(history.members - {site})}
+    last = state.trained_rounds + random.randint(1, 2)
+    amended = await amending.amend(cluster, site, name, last=last, sites=tuple(sorted(sites)))
+    for other in filter(amended.includes, history.running):
+        if other != site and cluster.configs[other].studies.accept == "ask":
+            await amending.decide(cluster, other, amended, approves=random.random() < 0.9)
+
+
+async def _withdraw_amendment(history: History) -> None:
+    known = states(history.cluster)
+    state = known[history.choose(name for name, state in known.items() if state.amendment or state.study.amends)]
+    await amending.withdraw(history.cluster, history.site(), (state.amendment or state).study)
+
+
 async def _remove_archived(history: History) -> None:
     node = history.cluster[history.site()]
     await node.remove_archived(history.choose(each.view.name for each in node.archived_studies()))
@@ -191,3 +220,4 @@ STUDY_ACTIONS = {
     "export a table": _export,
 }
 MEMBER_ACTIONS = {"admit": _admit, "remove a member": _remove_member, "back up": _back_up, "restore": _restore}
+AMENDMENT_ACTIONS = {"amend": _amend, "withdraw an amendment": _withdraw_amendment}
