@@ -21,7 +21,7 @@ DEFAULT_STEP_ROUNDS = 20
 
 
 class ScriptMetadata(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The starting site's arguments to ``federate``.
+    """The starting site's arguments to ``federate``, in the study's first revision.
 
     Attributes:
         first_epoch: the number of the study's first epoch; None if release 0.7 has started the study.
@@ -73,6 +73,25 @@ class ScriptMetadata(Struct, frozen=True, kw_only=True, omit_defaults=True):
                 f"this site's {', '.join(differing)} in same= differs from that of the site that started the study; "
                 "compare the values with that site, including their order and spelling"
             )
+
+    def require_continuation(self, study: "ScriptMetadata") -> None:
+        """Raise OperatorError if an amended script contradicts the script that started the study."""
+        if not self.format or not study.format:  # one of the programs does not use ``federate``
+            return
+
+        differing = [key for key, digest in self.same.items() if study.same.get(key, digest) != digest]
+        if differing:
+            change = f"has another {', '.join(differing)} in same="
+        elif self.counts_steps != study.counts_steps:
+            change = "counts steps instead of epochs" if self.counts_steps else "counts epochs instead of steps"
+        elif self.first_epoch != study.first_epoch:
+            change = f"begins with epoch {self.first_epoch} instead of {study.first_epoch}"
+        else:
+            return
+        raise OperatorError(
+            f"the amended script {change}, so it can't continue the study",
+            remedy="undo that change, or start a new study from this one's model",
+        )
 
 
 def digest_value(name: str, value: object) -> str:

@@ -140,6 +140,19 @@ class ProgramModel:
             warnings.append(unknown_roles_warning(strategy))
         return warnings
 
+    def check_amendment(self, base: Content) -> None:
+        """Verify that this amended program can continue from the study's latest model."""
+        own = ScriptMetadata.decode(self._metadata)
+        try:
+            started = ScriptMetadata.decode(read_metadata(base))
+            own.require_continuation(started)
+            self.declared.without_tied(_read_ties(base)).check(base)
+        except RemoteError as error:
+            raise OperatorError(
+                f"the amended script trains another model: {error.reason}",
+                remedy="keep the network, its frozen weights, local= and shared= as they were, or start a new study",
+            ) from None
+
     def _find_unrecognized_statistics(self, base: Content) -> list[str]:
         """Return the names of this program's statistics that have another role in the base model."""
         names = []

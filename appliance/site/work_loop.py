@@ -175,6 +175,8 @@ class WorkLoop:
             if order["kind"] == INITIAL_MODEL:
                 if not self.model.has_initial_weights:
                     return base
+                if "amends" in order["study"]:
+                    self.model.check_amendment(base)
                 return self.model.initial_model(base)
 
             warnings = self.model.check(base, order["study"])

@@ -1,9 +1,10 @@
 """The loop of ``federate`` and ``federate_trainer``, as a layer over ``Site.work``."""
 
 import contextlib
+import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,9 +18,13 @@ from appliance.site.client import Site
 from appliance.site.data_check import await_data_check
 from appliance.site.payloads import to_count
 from appliance.site.program_model import ProgramModel
+from appliance.site.pytorch.amended_state import AmendedState
+from appliance.site.pytorch.built_state import BuiltObjects
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
 from appliance.site.pytorch.gradient_scalers import GradientScalers
+from appliance.site.pytorch.kept_matching import KeptNames
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
+from appliance.site.pytorch.lr_schedulers import SchedulerPositions, is_scheduler, is_steppable
 from appliance.site.pytorch.membership import Membership, Round
 from appliance.site.pytorch.notices import Notices, format_names, is_simulated, print_line
 from appliance.site.pytorch.optimizer_state import PendingGradients, find_outside_parameters
@@ -53,12 +58,18 @@ class ScriptArguments:
     same: Mapping[str, Any] | None
     after_load: Callable[[], object] | None = None
     shared: LayerPatterns = ()
+    trainer_objects: int = 0
+    """How many of the first objects of ``keep`` are a trainer's own."""
+    scheduler_paces: Mapping[int, float] = field(default_factory=dict)
+    """A trainer's scheduler steps for each epoch or step of the loop, by the scheduler's index in ``keep``."""
 
 
 class FederatedLoop:
     """With several processes, all of them run the loop, and only rank 0 talks to the node."""
 
     _site_type = Site
+    _may_repeat_rounds = True
+    """Whether a round may be trained again, which ``SchedulerPositions`` needs."""
 
     def __init__(
         self,
@@ -107,10 +118,16 @@ class FederatedLoop:
             "gradients": self._gradients,
             **self._state_checks.kept,
         }
-        self._kept = KeptObjects(arguments.keep, {**own_state, **(trainer_state or {})})
+        kept = KeptObjects(arguments.keep, {**own_state, **(trainer_state or {})})
+        self._built = BuiltObjects(arguments.keep, self._module.root)
+        self._positions = SchedulerPositions(arguments.keep, arguments.scheduler_paces)
+        self._kept = kept.extended({"built": self._built, "positions": self._positions})
+        self._kept_names = KeptNames(self._built.records, arguments.trainer_objects)
         self._scalers = GradientScalers(arguments.keep)
         self._steps = StepWatch(self._module.root, self._gradients, self._scalers)
-        self._model_copies = self._module.find_copies(arguments.keep)
+        self._model_copies = [self._module.find_copies([each]) for each in arguments.keep]
+        self._has_new_workspaces = False
+        """Whether each revision runs in its own directory, as a bundled script does."""
 
         self._site: Site | None = None
         self._work: Work | None = None
@@ -123,6 +140,7 @@ class FederatedLoop:
         """The latest round that this process has trained to its end."""
         self._own_buffers = self._module.copy_statistics()
         """The buffers as the script built them, until a round has shown which of them training changes."""
+        self._has_trained = False
         self._reported_at = 0.0
         self.part = range(0)
         """The epochs or steps that the latest number of ``run`` stands for."""
@@ -137,29 +155,73 @@ class FederatedLoop:
 
     def run(self, membership: Membership, *, yields_each_step: bool = True) -> Iterator[int]:
         """Yield the study's epochs or steps until the study has ended, or else only the first step of each round."""
+        self._has_new_workspaces = membership.is_bundled
         store = None
-        has_trained = False
         for round_ in self._rounds(membership):
-            store = KeptStateStore(membership.state_directory(round_, self._ranks), self._kept)
-            self._restore_state(store, round_)
-            self.load_global_model()
-            self._remember_work(round_)
-
-            if not round_.trains:
-                with self._keeping_verdict(store):
-                    self._evaluate_only(round_)
+            if round_.tries_amendment:
+                self._try_amendment(membership, round_)
                 continue
-            self._start.begin_round()
-            with self._keeping_verdict(store), self._evaluating_global_model():
-                evaluation = self._evaluator.run()
-            if not has_trained:
-                self._announce_training(round_)
-            has_trained = True
 
-            numbers = self._schedule.of_round(round_)
-            yield from self._train(store, round_, evaluation, numbers, 1 if yields_each_step else len(numbers))
+            store = self._open_store(membership, round_)
+            must_repeat = True
+            while must_repeat:
+                must_repeat = yield from self._run_round(store, round_, yields_each_step=yields_each_step)
 
         yield from self._finish(membership, store)
+
+    def _open_store(self, membership: Membership, round_: Round) -> KeptStateStore:
+        directory = membership.state_directory(round_, self._ranks)
+        if membership.is_bundled and round_.trains and not directory.exists():
+            for earlier in membership.find_state_directories(self._ranks):  # of a deleted study with the same file
+                shutil.rmtree(earlier, ignore_errors=True)
+        return KeptStateStore(directory, self._kept, round_.revision)
+
+    def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:
+        """Do a work, and return whether it must be done again."""
+        self._restore_state(store, round_)
+        self.load_global_model()
+        self._remember_work(round_)
+
+        if not round_.trains:
+            with self._keeping_verdict(store):
+                self._evaluate_only(round_)
+            return False
+        self._start.begin_round()
+        with self._keeping_verdict(store), self._evaluating_global_model():
+            evaluation = self._evaluator.run()
+        if not self._has_trained:
+            self._announce_training(round_)
+        self._has_trained = True
+
+        numbers = self._schedule.of_round(round_)
+        return (yield from self._train(store, round_, evaluation, numbers, 1 if yields_each_step else len(numbers)))
+
+    def _try_amendment(self, membership: Membership, round_: Round) -> None:
+        """Evaluate the study's model with this site's kept state, without changing any file, and end the script."""
+        try:
+            self._kept_names.resolve(round_.revision.reset)
+            self._try_kept_state(membership, round_)
+            self._schedule.check(round_, self._notices)
+        except OperatorError as error:
+            if self._work is not None:
+                self._work.fail(error)  # ``study amend`` prints it
+            raise
+
+        self.load_global_model()
+        with self._evaluating_global_model():
+            evaluation = self._evaluator.run()
+        self._submit(evaluation)
+
+        # The study may have finished, and then neither the personal epochs nor the code after the loop are due.
+        if self._ranks.broadcast(getattr(self._work, "is_submitted", False), bool):
+            raise SystemExit(0)
+
+    def _try_kept_state(self, membership: Membership, round_: Round) -> None:
+        directories = membership.find_state_directories(self._ranks)
+        store = KeptStateStore(directories[-1] if directories else membership.checkpoints, self._kept, round_.revision)
+        latest = max(self._ranks.intersect(store.rounds()), default=0)
+        if latest:
+            self._load_state(store, latest, round_)
 
     def load_global_model(self) -> None:
         """Load the latest global model that this site has received, on all ranks."""
@@ -318,28 +380,65 @@ class FederatedLoop:
             saved = {number for number in saved if number < round_.number}
 
         if saved and max(saved) != self._state_round:
-            store.restore(max(saved))
+            self._load_state(store, max(saved), round_)
         if not saved:
             self._schedule.check(round_, self._notices)
-            self._initialize_model_copies()
+            self._initialize_model_copies(range(len(self._model_copies)))
+        self._built.previous = round_.revision.previous
         self._state_round = None  # ``evaluate`` may change the kept objects too
         if not round_.trains:
             return
 
         latest = max(saved, default=0)
-        if not saved:
+        self._schedule.continue_after(round_, latest, is_amended=False)
+        if not store.is_own(latest):
             store.save(latest)
         store.remove_except(latest)
         store.remove_personal()  # of an end that an amendment has moved
+        self._catch_up(round_, latest)
 
-        missed = round_.number - 1 - latest
-        if missed and self._kept.may_have_schedule:
+    def _load_state(self, store: KeptStateStore, saved_round: int, round_: Round) -> None:
+        """Load the state after a round, which another revision may have saved."""
+        if self._ranks.all(store.is_own(saved_round)):
+            store.restore(saved_round)
+            return
+
+        key, states = store.read_other(saved_round)
+        amended = AmendedState(self._kept, self._kept_names, states, round_.revision)
+        continuation = amended.load(has_new_workspace=self._has_new_workspaces)
+
+        # Otherwise no --reset could apply: the amendment was withdrawn, or this site has missed one.
+        if saved_round and key == round_.revision.previous:
+            continuation.require_fit()
+        if saved_round:
+            continuation.add_notices(self._notices)
+        self._initialize_model_copies(continuation.fresh)
+        self._schedule.continue_after(round_, saved_round, is_amended=True)
+        if round_.trains:
+            self._schedule.check(round_, self._notices)
+
+    def _catch_up(self, round_: Round, saved_round: int) -> None:
+        """Move the schedulers through the rounds that this site has missed, or else say that they are behind."""
+        behind = [each for each in self._kept.objects if isinstance(each, dict) or is_scheduler(each)]
+        if self._may_repeat_rounds:
+            behind = [each for each in behind if not is_steppable(each)]
+            self._step_schedulers(round_, saved_round, round_.number - 1)
+
+        missed = round_.number - 1 - saved_round
+        if missed and behind:
             self._notices.add(
                 "schedule-behind",
                 f"in round {round_.number}, this site lacked the state of {missed} of the earlier rounds, so a "
-                "scheduler in keep is that far behind the other sites'. Compute the learning rate from the loop's "
+                "schedule in keep may be that far behind the other sites'. Compute the learning rate from the loop's "
                 f"{self._schedule.noun}, or raise rounds.max_training_s if this site was late",
             )
+
+    def _step_schedulers(self, round_: Round, saved_round: int, trained_rounds: int) -> None:
+        self._positions.catch_up(
+            [record["values"] for record in self._built.records],
+            trained=self._schedule.count_until(round_, saved_round),
+            done=self._schedule.count_until(round_, trained_rounds),
+        )
 
     def _announce_training(self, round_: Round) -> None:
         if self._ranks.rank == 0 and (summary := self._schedule.summarize(round_)):
@@ -351,11 +450,12 @@ class FederatedLoop:
                 "schedule and its variables were reset. List the objects that must continue in keep",
             )
 
-    def _initialize_model_copies(self) -> None:
-        """Let a moving average begin with the global model, instead of this site's random weights."""
+    def _initialize_model_copies(self, indexes: Iterable[int]) -> None:
+        """Let the moving averages among these objects begin with the global model, instead of random weights."""
         self.load_global_model()  # also without copies, because all ranks must take part
-        for copy in self._model_copies:
-            copy.load(self._module.state_dict())
+        for index in indexes:
+            for copy in self._model_copies[index]:
+                copy.load(self._module.state_dict())
 
     @contextlib.contextmanager
     def _keeping_verdict(self, store: KeptStateStore) -> Iterator[None]:
@@ -396,14 +496,17 @@ class FederatedLoop:
 
     def _train(
         self, store: KeptStateStore, round_: Round, evaluation: Evaluation, numbers: range, stride: int
-    ) -> Iterator[int]:
-        """Yield every ``stride``-th of a round's epochs or steps, and submit the result."""
+    ) -> Generator[int, None, bool]:
+        """Yield every ``stride``-th of a round's epochs or steps, and submit the result, or else return True.
+
+        True means that the round must be trained again, because a scheduler had the wrong position.
+        """
         self._send_notices()
         self._state_checks.before_training()
         with self._gradients.watching(), self._steps.watching(), self._start.watching():
             for done in range(0, len(numbers), stride):
                 if self._must_end(done / len(numbers)):
-                    return
+                    return False
                 self.part = numbers[done : done + stride]
                 yield numbers[done]
                 self._start.verify(is_after_step=self._schedule.noun == "step" and stride == 1)
@@ -412,7 +515,11 @@ class FederatedLoop:
         failure = self._steps.find_failure()
         if self._ranks.all(failure is not None) and failure is not None:
             self._fail_without_step(store, round_, failure)
-            return
+            return False
+        if not self._ranks.all(self._positions.finish_round(len(numbers))):
+            if self._ranks.rank == 0:
+                print_line(f"Round {round_.number} has shown how often the scheduler steps, and is trained again.")
+            return True
         self._state_checks.require_undone_buffers_trained()
         if self._own_buffers and self._work is not None:
             trained = self._module.copy_statistics()
@@ -428,6 +535,7 @@ class FederatedLoop:
             store.remove(round_.number)
             raise
         self._state_round = round_.number
+        return False
 
     def _fail_without_step(self, store: KeptStateStore, round_: Round, failure: OperatorError) -> None:
         """Leave this round. The node may ask for it again, or for the next one."""

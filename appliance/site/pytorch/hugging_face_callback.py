@@ -58,6 +58,10 @@ class _History:
         if path is not None and not Path(path).is_dir():
             self.forget_best()
 
+    def amend_state(self, kept: dict[str, Any]) -> dict[str, Any]:
+        """Forget the best checkpoint, which is in another revision's workspace."""
+        return {**kept, "best": dict.fromkeys(kept["best"])}
+
     def forget_best(self) -> None:
         for name in _BEST_FIELDS:
             if hasattr(self._trainer.state, name):
@@ -226,7 +230,15 @@ class HuggingFaceHooks:
 
         objects = [trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler, _StepCount(trainer)]
         has_validation_set = trainer.eval_dataset is not None
-        self._rounds.start(trainer.model, self._evaluate, objects, trainer_state, has_validation_set=has_validation_set)
+        pace = 1 if self._rounds.counts_steps else self._steps_per_epoch
+        self._rounds.start(
+            trainer.model,
+            self._evaluate,
+            objects,
+            trainer_state,
+            has_validation_set=has_validation_set,
+            scheduler_paces={objects.index(trainer.lr_scheduler): pace},
+        )
         self._advance(state, control)
 
     def on_step_end(self, _args: Any, state: Any, control: Any, **_: Any) -> None:

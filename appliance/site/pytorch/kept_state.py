@@ -3,7 +3,7 @@
 import contextlib
 import random
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +11,12 @@ import numpy as np
 import torch
 from torch.nn import Parameter
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from appliance.common.errors import OperatorError
 from appliance.site.own_model import PERSONAL_STATE_PREFIX
+from appliance.site.pytorch.built_state import state_of
+from appliance.site.pytorch.lr_schedulers import unwrap
+from appliance.site.pytorch.revision import Revision
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
 from appliance.site.wrapped_tensors import is_wrapper
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
@@ -23,7 +25,8 @@ from appliance.system.own_files import find_own_files
 
 _MAGIC = b"p2pfl-node kept state 1\n"
 _FILE_PREFIX = "round-"
-_NAMED_KEY = "named"
+_REVISION_PATTERN = "(-[0-9a-f]+)?"
+NAMED_KEY = "named"
 """The named objects' states are stored among those of the generators. A state that release 0.7 stored has none."""
 
 
@@ -34,36 +37,31 @@ class KeptObjects:
         """``named`` has the loop's own objects. Raises OperatorError if an object's state can't be stored."""
         if not isinstance(objects, list | tuple):
             raise OperatorError("keep must be a list, such as keep=[optimizer, scheduler]")
-        self._objects = list(objects)
-        self._named = named or {}
+        self.objects = list(objects)
+        self.named = named or {}
 
-        for index, each in enumerate(self._objects):
+        for index, each in enumerate(self.objects):
             has_state_dict = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
             if not has_state_dict and not isinstance(each, dict | torch.Generator | None):
                 raise OperatorError(
                     f"keep[{index}] is a {type(each).__name__}, which lacks state_dict or load_state_dict; list the "
                     "module or the dictionary that holds its state"
                 )
-        encode_state([_state_of(each) for each in self._objects])
+        encode_state([state_of(each) for each in self.objects])
 
     def extended(self, named: Mapping[str, Any]) -> "KeptObjects":
         """Return these objects together with further named ones."""
-        return KeptObjects(self._objects, {**self._named, **named})
+        return KeptObjects(self.objects, {**self.named, **named})
 
     @property
     def is_empty(self) -> bool:
-        return all(each is None for each in self._objects)
-
-    @property
-    def may_have_schedule(self) -> bool:
-        """Whether an object is a scheduler, or a dictionary that may hold a learning rate."""
-        return any(isinstance(each, dict | LRScheduler) or "Schedul" in type(each).__name__ for each in self._objects)
+        return all(each is None for each in self.objects)
 
     def encode(self) -> list[bytes | memoryview]:
         """Return the parts of the objects' states, followed by that of the global generators."""
-        states = [_state_of(each) for each in self._objects]
-        named = {name: _state_of(each) for name, each in self._named.items()}
-        return encode_state([*states, {**random_state(), _NAMED_KEY: named}])
+        states = [state_of(each) for each in self.objects]
+        named = {name: state_of(each) for name, each in self.named.items()}
+        return encode_state([*states, {**random_state(), NAMED_KEY: named}])
 
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
@@ -75,8 +73,8 @@ class KeptObjects:
 
     def decode(self, content: memoryview) -> Any:
         """Return the states for ``load``. Optimizers first release those that it replaces, which are large."""
-        for each in self._objects:
-            optimizer = each.optimizer if type(each).__name__ == "AcceleratedOptimizer" else each
+        for each in self.objects:
+            optimizer = unwrap(each)
             if isinstance(optimizer, Optimizer) and type(optimizer).load_state_dict is Optimizer.load_state_dict:
                 optimizer.state.clear()
         return decode_state(content)
@@ -84,25 +82,17 @@ class KeptObjects:
     def load(self, states: list[Any]) -> None:
         """Reverse ``encode``, given the decoded states."""
         *object_states, own_state = states
-        if len(object_states) != len(self._objects):
-            raise ValueError(f"it has {len(object_states)} objects, and keep has {len(self._objects)}")
+        if len(object_states) != len(self.objects):
+            raise ValueError(f"it has {len(object_states)} objects, and keep has {len(self.objects)}")
 
-        for each, state in zip(self._objects, object_states, strict=True):
-            _load_state(each, state)
-        for name, state in own_state.get(_NAMED_KEY, {}).items():
-            _load_state(self._named[name], state)
+        for each, state in zip(self.objects, object_states, strict=True):
+            load_state(each, state)
+        for name, state in own_state.get(NAMED_KEY, {}).items():
+            load_state(self.named[name], state)
         set_random_state(own_state)
 
 
-def _state_of(kept: Any) -> Any:
-    if isinstance(kept, dict | None):
-        return kept
-    if isinstance(kept, torch.Generator):
-        return kept.get_state()
-    return kept.state_dict()
-
-
-def _load_state(kept: Any, state: Any) -> None:
+def load_state(kept: Any, state: Any) -> None:
     if isinstance(kept, torch.Generator):
         kept.set_state(state)
     elif isinstance(kept, dict):
@@ -194,17 +184,19 @@ def _load_tensor(present: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
 class KeptStateStore:
     """One process's states in one study, by the round after which each was saved. Methods raise OperatorError.
 
-    Round 0 is the state before any training.
+    Round 0 is the state before any training. Each revision writes its own files, so that a withdrawal finds the
+    previous revision's state unchanged.
     """
 
-    def __init__(self, directory: Path, objects: KeptObjects) -> None:
+    def __init__(self, directory: Path, objects: KeptObjects, revision: Revision | None = None) -> None:
         self.directory = directory
         self._objects = objects
+        self._revision = revision or Revision()
 
     @property
     def personal_directory(self) -> Path:
         """The directory for the state of the personal epochs, which must not replace that after the rounds."""
-        return self.directory / PERSONAL_STATE_PREFIX
+        return self.directory / f"{PERSONAL_STATE_PREFIX}{self._revision.key}"
 
     def rounds(self) -> set[int]:
         return saved_rounds(self.directory)
@@ -213,14 +205,21 @@ class KeptStateStore:
         prepare_directory(self.directory)
         write_checksummed(self._path(round_), _MAGIC, *self._objects.encode())
 
+    def is_own(self, round_: int) -> bool:
+        """Return whether this revision has saved a round's state."""
+        return self._path(round_).exists()
+
+    def read_other(self, round_: int) -> tuple[str, list[Any]]:
+        """Return the key of another revision that has saved a round's state, and the decoded states."""
+        paths = {_revision_of(path): path for path in self._paths(round_)}
+        key = self._revision.previous
+        if key not in paths:  # the later files are copies, made for revisions that may have been withdrawn
+            key = min(paths, key=lambda key: paths[key].stat().st_mtime_ns, default="")
+        return key, _read_states(paths.get(key, self._path(round_)), decode_state)
+
     def restore(self, round_: int) -> None:
         path = self._path(round_)
-        states = read_checksummed(path, _MAGIC, self._objects.decode, is_large=True)
-        if states is None:
-            raise OperatorError(f"{path} was removed")
-        if isinstance(states, Absent):
-            raise OperatorError(states.reason)
-
+        states = _read_states(path, self._objects.decode)
         try:
             self._objects.load(states)
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
@@ -229,7 +228,8 @@ class KeptStateStore:
             ) from error
 
     def remove(self, round_: int) -> None:
-        remove(self._path(round_))
+        for path in self._paths(round_):
+            remove(path)
 
     def remove_except(self, round_: int) -> None:
         for other in self.rounds() - {round_}:
@@ -245,12 +245,30 @@ class KeptStateStore:
             self.directory.parent.rmdir()
 
     def _path(self, round_: int) -> Path:
-        return self.directory / f"{_FILE_PREFIX}{round_}"
+        suffix = f"-{self._revision.key}" if self._revision.key else ""
+        return self.directory / f"{_FILE_PREFIX}{round_}{suffix}"
+
+    def _paths(self, round_: int) -> list[Path]:
+        return find_own_files(self.directory, f"{_FILE_PREFIX}{round_}{_REVISION_PATTERN}")
+
+
+def _revision_of(path: Path) -> str:
+    _, _, key = path.name.removeprefix(_FILE_PREFIX).partition("-")
+    return key
+
+
+def _read_states(path: Path, decode: Callable[[memoryview], list[Any]]) -> list[Any]:
+    states = read_checksummed(path, _MAGIC, decode, is_large=True)
+    if states is None:
+        raise OperatorError(f"{path} was removed")
+    if isinstance(states, Absent):
+        raise OperatorError(states.reason)
+    return states
 
 
 def saved_rounds(directory: Path) -> set[int]:
-    paths = find_own_files(directory, _FILE_PREFIX + "[0-9]+")
-    return {int(path.name.removeprefix(_FILE_PREFIX)) for path in paths}
+    paths = find_own_files(directory, f"{_FILE_PREFIX}[0-9]+{_REVISION_PATTERN}")
+    return {int(path.name.split("-")[1]) for path in paths}
 
 
 @contextlib.contextmanager

@@ -78,6 +78,10 @@ class LearnedBufferCheck:
     def load_state_dict(self, state: dict[str, str]) -> None:
         self.learned = state["learned"]
 
+    def amend_state(self, _: dict[str, str]) -> dict[str, str]:
+        """Forget the verdict on another revision's code."""
+        return {"learned": ""}
+
     def before_training(self) -> None:
         self._before = {}
         for name, place in self._find_places().items():

@@ -133,7 +133,22 @@ class LightningHooks:
             manual_steps,
         ]
         evaluate = functools.partial(self._evaluate, trainer, module)
-        self._rounds.start(module, evaluate, objects, trainer_state, has_validation_set=self._has_validation_set)
+        self._rounds.start(
+            module,
+            evaluate,
+            objects,
+            trainer_state,
+            has_validation_set=self._has_validation_set,
+            scheduler_paces=self._expect_paces(trainer, objects),
+        )
+
+    def _expect_paces(self, trainer: Any, objects: list[Any]) -> dict[int, float]:
+        """Return ``ScriptArguments.scheduler_paces`` for the schedulers that step with the optimizer."""
+        pace = 1
+        if self._batches is None and not math.isinf(trainer.num_training_batches):
+            pace = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+        configs = trainer.lr_scheduler_configs
+        return {objects.index(config.scheduler): pace for config in configs if config.interval == "step"}
 
     def _count_steps(self, trainer: Any, module: Any) -> _RoundBatches:
         """Replace the trainer's epochs with rounds. Its schedulers still take an epoch for a pass over the data."""

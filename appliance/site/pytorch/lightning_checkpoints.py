@@ -64,6 +64,10 @@ class GlobalCheckpoints:
             if not best["best_model_path"] or callback._fs.exists(best["best_model_path"]):
                 vars(callback).update(best)
 
+    def amend_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Forget the checkpoints in another revision's workspace."""
+        return {**self.state_dict(), "finished_epochs": state["finished_epochs"]}
+
     def _list_files(self) -> set[str]:
         return {str(path) for each in self.callbacks for path in Path(each.dirpath).rglob(f"*{each.FILE_EXTENSION}")}
 

@@ -15,6 +15,7 @@ from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import KEPT_STATE_VARIABLE
 from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.ranks import Ranks
+from appliance.site.pytorch.revision import Revision
 from appliance.site.work import Work
 
 DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"
@@ -37,6 +38,11 @@ class Membership(Struct, frozen=True):
 
     def state_directory(self, round_: "Round", ranks: Ranks) -> Path:
         return self.kept_state / f"{self.study}-{round_.run}-{ranks.rank}-of-{ranks.size}"
+
+    def find_state_directories(self, ranks: Ranks) -> list[Path]:
+        """Return this rank's directories for all starts of a bundled script's study, the latest last."""
+        directories = self.kept_state.glob(f"{self.study}-*-{ranks.rank}-of-{ranks.size}")
+        return sorted(directories, key=lambda directory: directory.stat().st_mtime_ns)
 
 
 def find_membership(site: Path | str | None, study: str | None) -> Membership | None:
@@ -72,7 +78,9 @@ class Round(Struct, frozen=True, kw_only=True):
         trains: whether the work is more than an evaluation.
         is_preliminary: whether the work precedes the training rounds, and not every site may get it.
         epochs, last: the study's ``training.epochs`` and ``rounds.last``.
-        script: the starting site's script; None while this site has yet to build the initial model.
+        script: the starting site's script in the first revision; None while this site has yet to build the initial
+            model.
+        tries_amendment: whether the work only tries an amendment that is not in effect yet.
     """
 
     run: str
@@ -82,6 +90,8 @@ class Round(Struct, frozen=True, kw_only=True):
     epochs: int
     last: int | None
     script: ScriptMetadata | None
+    revision: Revision = Revision()
+    tries_amendment: bool = False
 
     @classmethod
     def of_work(cls, work: Work) -> "Round":
@@ -89,6 +99,8 @@ class Round(Struct, frozen=True, kw_only=True):
         if work.kind != INITIAL_MODEL:
             script = ScriptMetadata.decode(read_metadata(work._read_base()))
 
+        revision = Revision.of_study(work.study)
+        is_initial = work.kind == INITIAL_MODEL or work._defines_metrics
         return cls(
             run=f"{work.site}-{work.order['started_at']}",
             number=work.study_round,
@@ -97,4 +109,6 @@ class Round(Struct, frozen=True, kw_only=True):
             epochs=work.study["training"]["epochs"],
             last=work.study["rounds"]["last"],
             script=script,
+            revision=revision,
+            tries_amendment=is_initial and bool(revision.key),
         )

@@ -44,7 +44,8 @@ class PersonalLoop(FederatedLoop):
     def _remember_work(self, round_: Round) -> None:
         if self._personal is None or self._work is None or round_.is_preliminary:
             return
-        if round_.trains or self._personal.is_pending:
+        has_trained_before_amendment = bool(round_.revision.key) and self._work.order["has_trained"]
+        if round_.trains or self._personal.is_pending or has_trained_before_amendment:
             self._personal.remember(self._work)
 
     def _personalize(self, membership: Membership) -> Iterator[int]:
@@ -59,14 +60,15 @@ class PersonalLoop(FederatedLoop):
         assert isinstance(self._schedule, EpochSchedule), "see federate"  # noqa: S101 - otherwise a bug
 
         with advances:
-            store = KeptStateStore(membership.state_directory(start.round, self._ranks), self._kept)
+            store = self._open_store(membership, start.round)
             saved_round = max(self._ranks.intersect(store.rounds()), default=None)
             if saved_round is None:
                 raise OperatorError(f"the personal epochs can't begin, because {store.directory} has lost its state")
-            store.restore(saved_round)
+            self._load_state(store, saved_round, start.round)
             self.load_global_model()
 
             trained_rounds = saved_round if start.trained_rounds is None else start.trained_rounds
+            self._step_schedulers(start.round, saved_round, trained_rounds)
             epochs, note = self._schedule.personal(start.round, trained_rounds)
             if note and self._ranks.rank == 0:
                 print_line(f"Note on the personal epochs: {note}.")

@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 class PrivateLoop(FederatedLoop):
     """Submits only what ``train_private`` has trained, with the noisy size and the epsilon of the site's ledger."""
 
+    _may_repeat_rounds = False  # each attempt is charged
     _site_type = PrivateSite
 
     def __init__(

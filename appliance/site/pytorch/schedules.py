@@ -35,11 +35,20 @@ class EpochSchedule:
         """Return the epochs of all rounds. Without ``rounds.last``, or with 0, they are the starting site's own."""
         if round_.last:
             return self._number(round_, range(round_.last * round_.epochs))
+        if round_.revision.key:
+            return self._number(round_, range(self._count_all_epochs(round_)))
         return self._number(round_, range((round_.script or self.describe()).epochs))
 
     def of_round(self, round_: Round) -> range:
         done = (round_.number - 1) * round_.epochs
         return self._number(round_, range(done, done + round_.epochs))
+
+    def count_until(self, round_: Round, trained_rounds: int) -> int:
+        """Return the number of epochs in the study's first ``trained_rounds`` rounds."""
+        return trained_rounds * round_.epochs
+
+    def continue_after(self, round_: Round, trained_rounds: int, *, is_amended: bool) -> None:
+        """Do nothing: a round's epochs follow from its number."""
 
     def personal(self, round_: Round, trained_rounds: int) -> tuple[range, str]:
         """Return the personal epochs, and a note if they differ from the plan.
@@ -90,6 +99,8 @@ class EpochSchedule:
 
     def _count_all_epochs(self, round_: Round) -> int:
         starting = round_.script or self.describe()
+        if round_.revision.key and self._has_count:  # the model describes the first revision's script
+            return len(range(self._first_epoch(starting), self._own.stop, self._own.step))
         return starting.epochs or len(self._own)
 
     def _check_personal_epochs(self, round_: Round, notices: Notices) -> None:
@@ -130,12 +141,14 @@ class StepSchedule:
     """Each site divides its own steps by the study's rounds.
 
     Attributes:
-        kept: the range of the script's first start.
+        kept: the range of the script's first start, and the number of ``rounds`` that divide it. After a change of
+            either, ``done_rounds`` and ``done_steps`` count what came before, and only the rest is divided.
     """
 
     noun = "step"
 
     def __init__(self, steps: range) -> None:
+        self._own = steps
         self.kept = {"start": steps.start, "stop": steps.stop, "step": steps.step}
 
     @property
@@ -149,7 +162,25 @@ class StepSchedule:
         return [part for part in self._divide(DEFAULT_STEP_ROUNDS) if part]
 
     def of_round(self, round_: Round) -> range:
-        return self._divide(self._count_rounds(round_))[round_.number - 1]
+        return self.steps[self.count_until(round_, round_.number - 1) : self.count_until(round_, round_.number)]
+
+    def count_until(self, round_: Round, trained_rounds: int) -> int:
+        """Return the number of steps in the study's first ``trained_rounds`` rounds."""
+        return self._find_edge(trained_rounds, self._count_rounds(round_))
+
+    def continue_after(self, round_: Round, trained_rounds: int, *, is_amended: bool) -> None:
+        """Divide the remaining steps again if an amendment has changed the rounds, or this script's steps."""
+        if round_.last is None:
+            return
+
+        steps = self.steps
+        if is_amended:
+            steps = range(steps.start, self._own.stop, self._own.step)
+        rounds = self.kept.get("rounds", round_.last)
+        if steps != self.steps or rounds != round_.last:
+            done_steps = self._find_edge(min(trained_rounds, rounds), rounds)
+            self.kept.update(stop=steps.stop, step=steps.step, done_rounds=trained_rounds, done_steps=done_steps)
+        self.kept["rounds"] = round_.last
 
     def check(self, round_: Round, notices: Notices) -> None:
         """Raises OperatorError."""
@@ -159,8 +190,7 @@ class StepSchedule:
             notices.add("epochs", "training.epochs has no effect on a script that counts steps; remove it")
 
     def summarize(self, round_: Round) -> str:
-        rounds = self._count_rounds(round_)
-        steps = len(self.steps)
+        steps, rounds = self._count_remaining(self._count_rounds(round_))
         fewest, remainder = divmod(steps, rounds)
         each = f"{fewest} or {fewest + 1}" if remainder else f"{fewest}"
         return f"This site trains {steps} steps in {rounds} rounds: {each} in each round."
@@ -168,12 +198,23 @@ class StepSchedule:
     def _count_rounds(self, round_: Round) -> int:
         if round_.last is None:
             raise OperatorError("the script counts steps, so its study needs a number of rounds: set rounds.last")
-        if len(self.steps) < round_.last:
+        steps, rounds = self._count_remaining(round_.last)
+        if steps < rounds:
             raise OperatorError(
-                f"the script has {len(self.steps)} steps to train, too few for {round_.last} rounds; train more "
-                "steps, or choose fewer rounds with --rounds or rounds.last"
+                f"the script has {steps} steps to train, too few for {rounds} rounds; train more steps, or choose "
+                "fewer rounds with --rounds or rounds.last"
             )
         return round_.last
+
+    def _count_remaining(self, all_rounds: int) -> tuple[int, int]:
+        """Return the steps and the rounds since their latest change."""
+        steps = len(self.steps) - self.kept.get("done_steps", 0)
+        return max(steps, 0), all_rounds - self.kept.get("done_rounds", 0)
+
+    def _find_edge(self, trained_rounds: int, all_rounds: int) -> int:
+        steps, rounds = self._count_remaining(all_rounds)
+        further_rounds = trained_rounds - self.kept.get("done_rounds", 0)
+        return self.kept.get("done_steps", 0) + further_rounds * steps // max(rounds, 1)
 
     def _divide(self, parts: int) -> list[range]:
         steps = self.steps

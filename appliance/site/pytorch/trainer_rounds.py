@@ -79,9 +79,15 @@ class TrainerRounds:
         trainer_state: Mapping[str, Any],
         *,
         has_validation_set: bool,
+        scheduler_paces: Mapping[int, float],
     ) -> None:
         """``trainer_objects`` are kept like those of ``keep``. Stored states depend on their order."""
-        arguments = dataclasses.replace(self._arguments, keep=[*trainer_objects, *self._arguments.keep])
+        arguments = dataclasses.replace(
+            self._arguments,
+            keep=[*trainer_objects, *self._arguments.keep],
+            trainer_objects=len(trainer_objects),
+            scheduler_paces=scheduler_paces,
+        )
         if not has_validation_set:
             if arguments.val_samples:
                 self.notices.add(
@@ -105,7 +111,8 @@ class TrainerRounds:
 
         if not self.counts_steps and number >= self.end:
             raise OperatorError(
-                f"the trainer's schedule ends after {self.end} epochs, but the study goes on", remedy="set rounds.last"
+                f"the trainer's schedule ends after {self.end} epochs, but the study goes on",
+                remedy="set rounds.last; if an amendment has raised it, start the script again",
             )
         return self._loop.part
 

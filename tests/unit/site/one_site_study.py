@@ -10,11 +10,13 @@ from msgspec.structs import replace
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Rounds, Training
-from appliance.protocol.study import Study
+from appliance.protocol.study import Amends, Study
 from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
+from appliance.site.order_source import STUDY_VARIABLE
+from appliance.site.own_model import KEPT_STATE_VARIABLE
 from appliance.site.pytorch.kept_state import KeptStateStore
 from appliance.site.work_orders import FinalModel, SiteInfo, WorkOrder
-from appliance.trainer.loading.workspace import kept_state_path
+from appliance.trainer.loading.workspace import kept_state_path, revision_state_path
 from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
@@ -106,6 +108,60 @@ class OneSiteStudy:
         result = self.node.wait_for_result(self.assignment)
         assert self.assignment.ending != "stop"
         return result and self.node.updates.weights.require(result.digest, "the update")
+
+
+class AmendedStudy(OneSiteStudy):
+    """A bundled script's study that runs in parts, each under the revision in ``study``."""
+
+    def __init__(self, folder, monkeypatch, last):
+        super().__init__(folder, [last])
+        self._monkeypatch = monkeypatch
+        self.first = self.study
+        self.failure = None
+
+    def amend(self, *, last=None, reset=()):
+        current = self.study
+        amends = Amends(current.revision + 1, self.first.digest, current.digest, reset)
+        self.study = replace(current, amends=amends, rounds=Rounds(last=last or current.rounds.last))
+
+    def training(self, *rounds):
+        """Train these rounds, evaluate the latest model, and finish."""
+        self._rounds = rounds
+        return self._running_part()
+
+    def trying(self):
+        """Try the amendment, as ``study amend`` does. ``failure`` gets the error that the author would see."""
+        self._rounds = None
+        return self._running_part()
+
+    def list_files(self):
+        return {path: path.read_bytes() for path in self._folder.glob("checkpoint/**/*") if path.is_file()}
+
+    def _running_part(self):
+        if self.assignment is not None:  # a node serves only once
+            self.node = Node(self._folder)
+        self.assignment = None
+        self._monkeypatch.setenv(STUDY_VARIABLE, f"s@{self.study.digest}")
+        self._monkeypatch.setenv(CHECKPOINTS_VARIABLE, str(revision_state_path(self._folder, self.study)))
+        self._monkeypatch.setenv(KEPT_STATE_VARIABLE, str(kept_state_path(self._folder, self.study)))
+        return self.running()
+
+    def _play(self):
+        try:
+            if self._rounds is None:
+                self._ask("first", 0, self.models[max(self.models)])
+                return
+
+            if not self.models:
+                self.models[0] = self._ask("first", 0, None)
+            for round_ in self._rounds:
+                base = self.models[max(earlier for earlier in self.models if earlier < round_)]
+                self.models[round_] = b"".join(with_metadata(self._ask("train", round_, base), read_metadata(base)))
+            self._ask("judge", 0, self.models[max(self.models)])
+        except OperatorError as error:
+            self.failure = error
+        finally:
+            self.node.queue.info = SiteInfo(name="a", studies={"s": "finished"}, continuable=("s",))
 
 
 class RepeatingStudy(OneSiteStudy):

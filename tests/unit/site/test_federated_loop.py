@@ -137,14 +137,14 @@ def test_pause_ends_the_round_after_its_current_epoch(tmp_path):
     assert_same(script, train_plainly(3))
 
 
-def test_site_that_missed_rounds_gets_the_studys_epoch_its_own_state_and_a_notice(tmp_path, notices):
+def test_site_that_missed_rounds_gets_the_studys_epoch_and_schedule(tmp_path, notices):
     script = Script()
     with OneSiteStudy(tmp_path, [1, 4]).running() as study:
         for epoch in script.loop(4, **study.arguments):
             script.train(epoch)
 
-    assert script.rates == {0: 0.1, 3: 0.05}
-    assert notices == {"schedule-behind"}
+    assert script.rates == {0: 0.1, 3: 0.0125}
+    assert not notices
 
 
 @pytest.mark.parametrize(("rounds", "expected"), [([1, 2, 3], set()), ([3, 4], {"nothing-kept"})])

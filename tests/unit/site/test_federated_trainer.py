@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 from appliance.common.errors import OperatorError
 from appliance.site.work import Work
 from p2pfl_node import declare_operators, federate_trainer
-from tests.unit.site.one_site_study import OneSiteStudy, RepeatingStudy
+from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy, RepeatingStudy
 
 pytestmark = [
     pytest.mark.slow,
@@ -47,7 +47,7 @@ def rows():
     return [{"inputs": torch.randn(4), "labels": torch.randn(1)} for _ in range(12)]
 
 
-def lightning_trainer(network, epochs, package="lightning.pytorch", **settings):
+def lightning_trainer(network, epochs, package="lightning.pytorch", rate=0.1, **settings):
     lightning = importlib.import_module(package)
 
     class Module(lightning.LightningModule):
@@ -63,7 +63,7 @@ def lightning_trainer(network, epochs, package="lightning.pytorch", **settings):
 
         def configure_optimizers(self):
             optimizer = torch.optim.Adam(self.parameters())
-            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, self.trainer.estimated_stepping_batches)
+            scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, rate, self.trainer.estimated_stepping_batches)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     trainer = lightning.Trainer(max_epochs=epochs, logger=False, enable_checkpointing=False, **settings)
@@ -72,12 +72,12 @@ def lightning_trainer(network, epochs, package="lightning.pytorch", **settings):
     return trainer, lambda: trainer.fit(Module(), *loaders)
 
 
-def hugging_face_trainer(network, epochs, strategy="epoch", **settings):
+def hugging_face_trainer(network, epochs, strategy="epoch", rate=0.1, **settings):
     transformers = importlib.import_module("transformers")
     arguments = transformers.TrainingArguments(
         "output",
         num_train_epochs=epochs,
-        learning_rate=0.1,
+        learning_rate=rate,
         per_device_train_batch_size=4,
         eval_strategy=strategy,
         save_strategy=strategy,
@@ -129,6 +129,37 @@ class TestTrainers:
 
         assert_same(killed.final, calm.final)
         assert_same(repeated.final, calm.final)
+
+    @pytest.mark.release
+    def test_amendment_without_a_change_gives_the_uninterrupted_model(self, tmp_path, monkeypatch, create_trainer):
+        with OneSiteStudy(tmp_path / "calm", [1, 2, 3]).running() as calm:
+            train(create_trainer, 3, calm)
+
+        study = AmendedStudy(tmp_path, monkeypatch, last=3)
+        with study.training(1):
+            train(create_trainer, 3, study)
+        study.amend()
+        with study.training(2, 3):
+            train(create_trainer, 3, study)
+        assert_same(study.final, calm.final)
+
+    def test_amended_rate_and_length_take_effect(self, tmp_path, monkeypatch, create_trainer):
+        expected = train(create_trainer, 3, rate=0.01).rates
+        study = AmendedStudy(tmp_path, monkeypatch, last=2)
+        with study.training(1, 2):
+            train(create_trainer, 2, study)
+
+        study.amend(last=3)
+        with study.trying(), pytest.raises(SystemExit):
+            train(create_trainer, 3, study, rate=0.01)
+        with study.training(3):
+            assert train(create_trainer, 3, study, rate=0.01).rates == expected[6:]
+
+    @pytest.mark.release
+    def test_late_site_has_the_schedule_of_the_others(self, tmp_path, create_trainer):
+        with OneSiteStudy(tmp_path, [3]).running() as study:
+            late = train(create_trainer, 3, study)
+        assert late.rates == train(create_trainer, 3).rates[6:]
 
     def test_script_ends_with_the_final_model_after_it_has_yielded(self, tmp_path, monkeypatch, create_trainer):
         with OneSiteStudy(tmp_path, [1, 2]).running_with_final_yield(monkeypatch) as study:

@@ -1,0 +1,282 @@
+"""``federate`` continues across a study's revisions, with its kept state and the amended hyperparameters."""
+
+import contextlib
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import SGD, Adam, lr_scheduler
+
+from appliance.common.errors import OperatorError
+from appliance.site.pytorch.amended_state import STATE_MISFIT
+from appliance.site.pytorch.kept_state import KeptObjects
+from p2pfl_node import federate
+from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
+
+SCHEDULERS = {
+    "none": lambda optimizer, length: None,
+    "cosine": lr_scheduler.CosineAnnealingLR,
+    "lambda": lambda optimizer, length: lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / length),
+    "one cycle": lambda optimizer, length: lr_scheduler.OneCycleLR(optimizer, optimizer.defaults["lr"], length),
+    "sequential": lambda optimizer, length: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, length)], [1]
+    ),
+    "plateau": lambda optimizer, length: lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0),
+}
+BATCHES = 2
+
+
+class OwnScheduler:
+    def __init__(self, optimizer, length):
+        self.optimizer = optimizer
+        self.length = length
+
+    def step(self):
+        pass
+
+    def state_dict(self):
+        return {"length": self.length}
+
+    def load_state_dict(self, state):
+        self.length = state["length"]
+
+
+def script(study=None, *, lr=0.1, kind=Adam, schedule="cosine", per_batch=False, keep="osv", decay=0.9, **arguments):
+    """``keep`` has a letter each for the optimizer, the scheduler, the variables and the moving average."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    optimizer = kind(model.parameters(), lr=lr, weight_decay=1 - decay)
+    length = arguments.get("steps") or arguments.setdefault("epochs", 4)
+    scheduler = SCHEDULERS.get(schedule, schedule)(optimizer, length * BATCHES if per_batch else length)
+    variables = {"decay": decay, "count": 0}
+    average = copy.deepcopy(model)
+    objects = {"o": optimizer, "s": scheduler, "v": variables, "a": average}
+    run = SimpleNamespace(model=model, optimizer=optimizer, variables=variables, average=average, rates={})
+
+    def evaluate():
+        if schedule == "plateau":
+            scheduler.step(1.0)
+        return {"loss": model(torch.ones(2)).square().item()}
+
+    arguments.setdefault("local", ["1.bias"])
+    arguments.update(study.arguments if study else {})
+    kept = [objects[letter] for letter in keep]
+    for number in federate(model, evaluate, train_samples=20, val_samples=20, keep=kept, **arguments):
+        run.rates[number] = optimizer.param_groups[0]["lr"]
+        variables["count"] += 1
+        for batch in range(BATCHES):
+            optimizer.zero_grad()
+            model(torch.randn(2)).square().backward()
+            optimizer.step()
+            if schedule not in ("none", "plateau") and (per_batch or batch == BATCHES - 1):
+                scheduler.step()
+    return run
+
+
+def count_steps(run):
+    return int(run.optimizer.state[run.model[0].weight]["step"]) // BATCHES
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(one.model.state_dict(), other.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.fixture
+def study(tmp_path, monkeypatch):
+    return AmendedStudy(tmp_path, monkeypatch, last=4)
+
+
+def train(study, *rounds, **settings):
+    with study.training(*rounds):
+        return script(study, **settings)
+
+
+def uninterrupted(tmp_path, **settings):
+    with OneSiteStudy(tmp_path / "calm", [1, 2, 3, 4]).running() as calm:
+        return script(calm, **settings)
+
+
+def try_amendment(study, **settings):
+    """Return the author's error, or None."""
+    study.failure = None
+    with study.trying(), contextlib.suppress(SystemExit, OperatorError):
+        script(study, **settings)
+    return study.failure
+
+
+@pytest.mark.ci_cases("cosine", "lambda")
+@pytest.mark.parametrize("schedule", SCHEDULERS)
+def test_amendment_without_a_change_gives_the_uninterrupted_model(tmp_path, study, schedule):
+    expected = uninterrupted(tmp_path, schedule=schedule)
+    train(study, 1, 2, schedule=schedule)
+    study.amend()
+    assert_same(train(study, 3, 3, 4, schedule=schedule), expected)
+
+
+@pytest.mark.parametrize("schedule", sorted(SCHEDULERS.keys() - {"plateau"}))
+@pytest.mark.parametrize("change", [{"lr": 0.01}, {"epochs": 6}])
+def test_changed_rate_or_length_takes_effect_at_the_kept_position(study, schedule, change):
+    expected = script(schedule=schedule, **change).rates
+    train(study, 1, 2, schedule=schedule)
+    study.amend(last=change.get("epochs"))
+    run = train(study, 3, 4, schedule=schedule, **change)
+    assert run.rates == {2: expected[2], 3: expected[3]}
+    assert count_steps(run) == 4
+
+
+def test_rate_that_a_plateau_has_lowered_stays_lowered(tmp_path, study):
+    before = uninterrupted(tmp_path, schedule="plateau").rates
+    train(study, 1, 2, schedule="plateau")
+    study.amend()
+    assert train(study, 3, schedule="plateau", lr=0.01).rates[2] == pytest.approx(before[2] / 10)
+
+
+def test_changed_values_take_effect_and_the_others_continue(study):
+    train(study, 1, 2)
+    study.amend()
+    run = train(study, 3, decay=0.5)
+    assert run.variables == {"decay": 0.5, "count": 3}
+    assert run.optimizer.param_groups[0]["weight_decay"] == 0.5
+
+
+def test_objects_can_be_added_removed_and_reordered(tmp_path, study):
+    expected = uninterrupted(tmp_path)
+    second = train(study, 1, 2)
+    study.amend()
+    run = train(study, 3, 4, keep="aso")
+    assert_same(run, expected)
+    assert run.variables["count"] == 2
+    assert run.average[0].weight.equal(second.model[0].weight)
+
+
+@pytest.mark.parametrize(("before", "after"), [("none", "cosine"), ("cosine", "none"), ("cosine", "lambda")])
+def test_other_scheduler_begins_at_the_position_of_the_study(study, before, after):
+    expected = script(schedule=after).rates
+    train(study, 1, 2, schedule=before)
+    study.amend()
+    assert train(study, 3, schedule=after).rates == {2: expected[2]}
+
+
+def test_withdrawal_before_a_committed_round_loses_nothing(tmp_path, study):
+    expected = uninterrupted(tmp_path)
+    train(study, 1, 2)
+    study.amend(reset=("SGD", "local"))
+    train(study, 3, kind=SGD, lr=0.001, keep="o", schedule="none")
+
+    study.study = study.first
+    assert_same(train(study, 3, 4), expected)
+
+
+def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
+    expected = script().rates
+    train(study, 1, 2)
+    study.amend(reset=("SGD",))
+    train(study, 3, kind=SGD, lr=0.001)
+
+    study.study = study.first
+    run = train(study, 4)
+    assert (run.rates, run.variables["count"]) == ({3: expected[3]}, 4)
+    assert "state-reset" in notices
+
+
+def test_trial_changes_no_file_and_runs_no_code_after_the_loop(study):
+    train(study, 1, 2)
+    files = study.list_files()
+    study.amend()
+    with study.trying(), pytest.raises(SystemExit):
+        script(study, lr=0.01)
+    assert (study.failure, study.list_files()) == (None, files)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "name"),
+    [
+        ({}, {"kind": SGD}, "SGD"),
+        ({}, {"kind": lambda parameters, **rest: Adam([{"params": [each]} for each in parameters], **rest)}, "Adam"),
+        ({}, {"kind": lambda parameters, **rest: Adam(parameters, amsgrad=True, **rest)}, "Adam"),
+        ({"schedule": OwnScheduler}, {"schedule": OwnScheduler, "epochs": 5}, "OwnScheduler"),
+    ],
+)
+def test_trial_names_the_object_that_needs_a_reset(study, before, after, name):
+    train(study, 1, 2, **before)
+    study.amend()
+    error = try_amendment(study, **after)
+    assert error.kind == STATE_MISFIT
+    assert f"--reset {name}" in str(error)
+
+    study.study = study.first
+    study.amend(reset=(name,))
+    assert try_amendment(study, **after) is None
+    assert train(study, 3, **after).variables["count"] == 3
+
+
+def test_reset_applies_once(study):
+    train(study, 1, 2)
+    study.amend(reset=("0",))
+    train(study, 3)
+    assert count_steps(train(study, 4)) == 2
+
+
+def test_trial_rejects_an_unknown_reset(study):
+    train(study, 1)
+    study.amend(reset=("Adagrad",))
+    assert "Adagrad" in str(try_amendment(study))
+
+
+@pytest.mark.parametrize("change", [{"local": []}, {"same": {"classes": 3}}, {"steps": 8}, {"epochs": range(1, 5)}])
+def test_trial_rejects_a_script_that_contradicts_the_study(study, change):
+    train(study, 1, same={"classes": 2})
+    study.amend()
+    assert try_amendment(study, schedule="none", **change) is not None
+
+
+def test_state_of_release_0_8_does_not_bring_its_rate_back(study, monkeypatch, notices):
+    expected = script(lr=0.01).rates
+    with monkeypatch.context() as patch:
+        patch.setattr(KeptObjects, "extended", lambda self, _: self)  # without the records
+        train(study, 1, 2)
+    study.amend()
+    run = train(study, 3, lr=0.01)
+    assert (run.rates, count_steps(run)) == ({2: expected[2]}, 3)
+    assert "state-unverified" in notices
+
+
+def test_extension_continues_from_before_the_personal_epochs(tmp_path, monkeypatch):
+    settings = {"schedule": "none", "personal_epochs": 1}
+    expected = uninterrupted(tmp_path, epochs=5, **settings)
+    study = AmendedStudy(tmp_path, monkeypatch, last=2)
+    train(study, 1, 2, epochs=3, **settings)
+    study.amend(last=4)
+    run = train(study, 3, 4, epochs=5, **settings)
+    assert list(run.rates) == [2, 3, 4]
+    assert_same(run, expected)
+
+
+@pytest.mark.parametrize(("last", "steps", "expected"), [(4, 14, range(4, 9)), (6, 8, range(4, 5))])
+def test_remaining_steps_are_divided_by_the_remaining_rounds(study, last, steps, expected):
+    train(study, 1, 2, steps=8)
+    study.amend(last=last)
+    assert list(train(study, 3, steps=steps).rates) == list(expected)
+
+
+def test_trial_rejects_more_rounds_without_more_steps(study):
+    train(study, 1, 2, 3, 4, steps=8)
+    study.amend(last=5)
+    assert try_amendment(study, steps=8) is not None
+
+
+@pytest.mark.parametrize("rounds", [[3, 4], [1, 4]])
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"per_batch": True}, {"schedule": "one cycle", "per_batch": True}, {"steps": 10, "schedule": "lambda"}],
+)
+def test_late_site_has_the_rate_of_the_others(tmp_path, notices, rounds, settings):
+    expected = script(keep="os", **settings).rates
+    with OneSiteStudy(tmp_path, rounds).running() as late:
+        rates = script(late, keep="os", **settings).rates
+    assert rates == {number: expected[number] for number in rates}
+    assert "schedule-behind" not in notices
