@@ -102,6 +102,7 @@ STORED_PATHS = (
     _machine_state("state/before-restore-*", "what a restore has replaced"),
     _machine_state("state/restored", "keeps a restored node from voting"),
     _machine_state("state/prepared", "the environments and pinned files of `study prepare`"),
+    _machine_state("state/failures", "the sites' last failures and released tracebacks, which the peers send again"),
     _machine_state("state/lock", "the node's lock"),
     _machine_state("state/operator.sock", "the operator API"),
     _machine_state("state/site", "the site API, and queued batch jobs"),

@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
@@ -35,6 +35,7 @@ from appliance.node.proposals.handler import ProposalHandler
 from appliance.node.services import Services
 from appliance.node.status.diagnostics import with_proposals
 from appliance.node.status.exposures import find_own_exposure
+from appliance.node.status.failure_views import with_failures
 from appliance.node.status.finished_studies import FinishedStudies, FinishedView, with_current_ages
 from appliance.node.status.membership import (
     past_changes,
@@ -49,6 +50,7 @@ from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
 from appliance.node.variant_approver import VariantApprover
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.failure_reports import ReleasedTraceback
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import ResignRequest
 from appliance.protocol.operator_requests import (
@@ -205,7 +207,9 @@ class Backend:
     def _archived_view(self, name: str, item: ArchiveItem) -> StudyView:
         history = self._services.consensus.voter_history
         origin = self._archived_origin(item)
-        return archived_view(name, item, origin, wall_now=self._services.wall_clock(), history=history)
+        view = archived_view(name, item, origin, wall_now=self._services.wall_clock(), history=history)
+        records = self._dispatcher.handlers.failures.store.latest.get(item.state.start, {})
+        return with_failures(view, item.state, records)
 
     async def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site. Raises OperatorError."""
@@ -450,6 +454,13 @@ class Backend:
             amendments=state.revisions[1:],
         )
         return export_evidence(request, self._services.evidence)
+
+    def traceback(self, study: StudyName, site: NodeName) -> ReleasedTraceback:
+        return self._dispatcher.handlers.failures.traceback(study, site)
+
+    async def release_traceback(self, study: StudyName, started_at: float, traceback: ReleasedTraceback) -> None:
+        self._require_membership()
+        await self._dispatcher.handlers.failures.release(study, started_at, traceback)
 
     def end_wait(self, study: StudyName) -> None:
         self._dispatcher.end_wait(study)

@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from appliance.common.errors import ERROR_HEADER, ErrorFields, NodeGoneError, OperatorError, parse_error_header
-from appliance.common.ids import Digest, StudyName, Version
+from appliance.common.ids import Digest, NodeName, StudyName, Version
 from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.failure_reports import ReleasedTraceback
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.settings import MIN_PREPARATION_LIMIT_S
 from appliance.protocol.study import Study
@@ -48,6 +49,7 @@ _datasets_decoder = msgspec.json.Decoder(list[SiteDatasets])
 _lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
 _reviews_decoder = msgspec.json.Decoder(dict[StudyName, Review])
 _studies_decoder = msgspec.json.Decoder(list[StudyDetails])
+_traceback_decoder = msgspec.json.Decoder(ReleasedTraceback)
 _summary_decoder = msgspec.json.Decoder(ResultSummary)
 
 
@@ -85,6 +87,20 @@ class NodeApi:
         """Ask the leader to postpone the deadline of a study's open round no further."""
         name = urllib.parse.quote(study, safe="")
         self._post(f"/v1/studies/{name}/end-wait")
+
+    def traceback(self, study: StudyName, site: NodeName) -> ReleasedTraceback:
+        """Return the traceback that a site has released to this one. Raises OperatorError if there is none."""
+        name = urllib.parse.quote(study, safe="")
+        query = urllib.parse.urlencode({"site": site})
+        with self._open("GET", f"/v1/studies/{name}/traceback?{query}", timeout_s=TIMEOUT_S) as response:
+            if response.status != http.client.OK:
+                raise OperatorError.from_fields(_error_fields(response))
+            return _traceback_decoder.decode(response.read())
+
+    def release_traceback(self, details: StudyDetails, traceback: ReleasedTraceback) -> None:
+        """Have the node send this site's traceback to its recipients."""
+        path = f"/v1/studies/{details.study.name}/traceback?started_at={details.at!r}"
+        self._post(path, msgspec.json.encode(traceback), LONG_TIMEOUT_S)
 
     def reload(self) -> ReloadedView:
         """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""

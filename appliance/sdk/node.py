@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.frames import FIELDS_SEPARATOR, FRAME_SEPARATOR, decode_frame, encode_frame
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.common.zero_copy import Buffer
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.protocol.bundle import Bundle
@@ -344,6 +344,17 @@ class Node:
     def result_details(self, study: str) -> dict[str, Row]:
         """Return each analysis table's ``sites``, ``rows``, ``rows_left_out``, ``error`` and further values."""
         return self._api.result(study).details
+
+    def traceback(self, study: str, site: str) -> str:
+        """Return the traceback that a site's operator has released to this site, with control characters escaped.
+
+        Only the site that started the study and the proposer of the failed revision receive it. See
+        docs/operations/troubleshooting.md#a-script-fails-at-one-site.
+
+        Raises:
+            OperatorError: the site has released none, or it has not arrived yet.
+        """
+        return escape_lines(self._api.traceback(study, site).text)
 
     def settings(self, study: str) -> dict[str, Any]:
         """Return a study's complete settings, including defaults. You can edit them, and start them under another name.

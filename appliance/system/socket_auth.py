@@ -83,6 +83,12 @@ def peer_user(connection: socket.socket) -> str:
     return _describe_user(uid)
 
 
+def is_root_or_own_user(connection: socket.socket) -> bool:
+    """Return whether the peer of a Unix socket is root or this process's user, rather than a member of its group."""
+    _, uid, _ = _peer_credentials(connection)
+    return uid in (0, os.geteuid())
+
+
 def _describe_user(uid: int) -> str:
     try:
         return f"{pwd.getpwuid(uid).pw_name} (uid {uid})"

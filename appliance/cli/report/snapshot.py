@@ -58,9 +58,11 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     """Return the snapshot of a study that trains or evaluates a model."""
     details = result.details
     study = details.study
-    warning = ""
+    warnings = []
     if not result.summary.is_final:
-        warning = "This study has not finished. Its best model and all results may still change."
+        warnings.append("This study has not finished. Its best model and all results may still change.")
+    if details.view.never_trained_warning:
+        warnings.append(details.view.never_trained_warning)
 
     methods = describe_methods(details)
     settings = {
@@ -71,7 +73,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     }
     return {
         "origin": _describe_origin(details, now),
-        "warning": warning,
+        "warning": " ".join(warnings),
         "study": _model_view(result),
         "details": {"study": settings, "classes": details.classes},
         "summary": result.summary,

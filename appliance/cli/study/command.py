@@ -23,6 +23,7 @@ from appliance.cli.study.new import new
 from appliance.cli.study.prepare import prepare, prune
 from appliance.cli.study.result import result
 from appliance.cli.study.show import describe_wait, show
+from appliance.cli.study.tracebacks import traceback_command
 from appliance.cli.study.wait import (
     await_automatic_approvals,
     explain_interrupt,
@@ -69,13 +70,13 @@ checked_name_argument = click.argument("name", metavar="NAME", required=False)
 
 @click.group(
     cls=Group,
-    commands=[amend, approve, code, files, metrics, new, prepare, prune, refuse, result, show, wait],
+    commands=[amend, approve, code, files, metrics, new, prepare, prune, refuse, result, show, traceback_command, wait],
     short_help="Start, approve, inspect and control studies.",
     sections=[
         Section(title="Write and start a study (analysts)", names=["new", "propose", "start", "amend"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
         Section(title="Install what a study needs (administrators)", names=["prepare", "prune"]),
-        Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics"]),
+        Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics", "traceback"]),
         Section(title="Interrupt or remove a study", names=["pause", "resume", "end-wait", "stop", "delete", "files"]),
     ],
 )

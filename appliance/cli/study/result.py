@@ -17,6 +17,7 @@ from appliance.cli.shared.options import config_option, config_words
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
 from appliance.cli.shared.summary_output import is_on_table, print_site_weights, print_summary
+from appliance.cli.study.site_failures import print_failures, warn_of_never_trained
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -51,11 +52,14 @@ def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None
     The exit status is 1 if no model has been evaluated, or if the analysis or one of its tables has failed.
     """
     with _commands_with_config():
-        api = NodeApi(load(file).state)
+        config = load(file)
+        api = NodeApi(config.state)
         details = api.study(name, archived=True)
 
     for text in details.view.notices:
         click.echo(wrap(escape_unprintable(text), indent=2, width=80), err=True)
+    warn_of_never_trained(details.view)
+    print_failures(details.view, config.node, err=True)
     if details.view.kind.has_model:
         _model_result(api, details, folder, as_json=as_json)
     else:

@@ -14,6 +14,7 @@ from appliance.cli.shared.rendering import console, details_grid
 from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.shared.summary_output import print_best_model
 from appliance.cli.study.code import review_changed_code, review_code
+from appliance.cli.study.site_failures import print_failures, warn_of_never_trained
 from appliance.cli.study.site_review import review_site
 from appliance.common.wrapping import WIDTH, format_warning
 from appliance.config.config import Config, load
@@ -62,6 +63,8 @@ def show(file: Path, name: str) -> None:
     console().print(Text(f"{name} {describe_study(view)}"))
     if review.decision:
         console().print(Text(review.decision))
+    warn_of_never_trained(view)
+    print_failures(view, config.node)
     if review.changes:
         print_topics(review.changes)
         click.echo("\n".join(["", *review_changed_code(api, details, Approvals.of_node(file, config.studies))]))

@@ -16,6 +16,7 @@ from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.summary_output import print_best_model
 from appliance.cli.study.code_failures import CodeFailureTimer
+from appliance.cli.study.site_failures import print_failures, warn_of_never_trained
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
@@ -68,7 +69,8 @@ _Notices = dict[object, list[str]]
 )
 @config_option
 @click.argument("name")
-def wait(file: Path, name: str) -> None:
+@click.option("--require-sites", is_flag=True, help="Also exit with 1 if a named site has never trained.")
+def wait(file: Path, name: str, *, require_sites: bool) -> None:
     """Show a study's progress until it finishes, then print its best model's result, or how to see an analysis's.
 
     Exits with 1 if the study pauses itself or is deleted, if it lacks a class of some site, if its code fails
@@ -79,7 +81,10 @@ def wait(file: Path, name: str) -> None:
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
         deadline = time.monotonic() + READY_TIMEOUT_S
         _wait_for_node(api, name, deadline, lambda status: _missing_for_lookup(status, name))
-    follow_study(api, name)
+
+    view = follow_study(api, name)
+    if require_sites and view.never_trained:
+        raise OperatorError(f"the study {name} has finished without {format_names(view.never_trained)}")
 
 
 @contextlib.contextmanager
@@ -265,8 +270,8 @@ def _wait_for_node(api: NodeApi, name: StudyName, deadline: float, find_missing:
             time.sleep(POLL_INTERVAL_S)
 
 
-def follow_study(api: NodeApi, name: StudyName) -> None:
-    """Show a study's progress until it finishes, and print its result. Raises OperatorError if it can't finish."""
+def follow_study(api: NodeApi, name: StudyName) -> StudyView:
+    """Follow a study until it finishes, print its result, and return its view. Raises OperatorError if it can't."""
     interrupted = with_config(f"the study {name} continues; to follow it again: p2pfl-node study wait {name}")
     with explain_interrupt(interrupted), show_progress(name, prints_lines=True) as progress:
         await_start(api, name, on_wait=lambda proposal: _log_proposal(progress, proposal))
@@ -280,6 +285,7 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
     _print_outcome(api, view)
     if view.server_app == "failed":
         raise OperatorError(f"the ServerApp of {name} did not follow it to its end")
+    return view
 
 
 def _log_proposal(progress: ProgressReporter, view: StudyView) -> None:
@@ -311,6 +317,9 @@ def _print_outcome(api: NodeApi, view: StudyView) -> None:
         click.echo(wrap(escape_unprintable(note), indent=2, width=80), err=True)
     if absent := describe_absent_sites(view):
         click.echo(textwrap.fill(absent, width=80, subsequent_indent="  ", break_on_hyphens=False))
+    if view.failures:
+        print_failures(view, api.active_status().node)
+    warn_of_never_trained(view)
 
 
 def _print_model(api: NodeApi, view: StudyView) -> None:

@@ -14,7 +14,15 @@ from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem, SitePrograms
-from appliance.site.work_orders import Assignment, FollowedStudy, IdlePolicy, ServerAppOutcome, SiteInfo, WorkResult
+from appliance.site.work_orders import (
+    Assignment,
+    FollowedStudy,
+    IdlePolicy,
+    ServerAppOutcome,
+    SiteInfo,
+    WorkOrder,
+    WorkResult,
+)
 
 
 class KeyPool(AbstractContextManager["KeyPool", None], Protocol):
@@ -37,6 +45,13 @@ class StudyCode(NamedTuple):
     on_outcome: Callable[[ServerAppOutcome], Awaitable[None]]
 
 
+class FailedWork(NamedTuple):
+    """A failed order, with what all sites may know of the cause."""
+
+    order: WorkOrder
+    problem: SiteProblem
+
+
 class SiteTrainer(Protocol):
     """The node's interface to the site's trainer. Documented in ``appliance.node.api.work_queue``."""
 
@@ -57,4 +72,5 @@ class SiteTrainer(Protocol):
     def programs(self) -> SitePrograms | None: ...
     def run(self, assignment: Assignment) -> WorkResult | None: ...
     def status(self) -> TrainerStatus: ...
+    def take_failed_work(self) -> list[FailedWork]: ...
     def serves(self, study: StudyName) -> bool: ...

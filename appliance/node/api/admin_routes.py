@@ -12,12 +12,13 @@ import msgspec
 from aiohttp import web
 
 from appliance.common.errors import OperatorError, error_headers
-from appliance.common.ids import Digest, StudyName, Version
+from appliance.common.ids import Digest, NodeName, StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer, read_chunks
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.read_routes import json_response, on_operator_error
 from appliance.node.api.reviews import read_reviews, write_review
+from appliance.protocol.failure_reports import ReleasedTraceback
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import MAX_CRL_BYTES
 from appliance.protocol.operator_requests import (
@@ -40,7 +41,7 @@ from appliance.sdk.decisions import format_variants
 from appliance.sdk.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
 from appliance.sdk.views.studies import Review
 from appliance.study_setup.default_options import with_default_options
-from appliance.system.socket_auth import peer_user
+from appliance.system.socket_auth import is_root_or_own_user, peer_user
 
 MAX_DOCUMENT_BYTES = 128 * 1024
 """Maximum body size in bytes for a study or a request. Other bodies, except models and CRLs, are small."""
@@ -60,6 +61,8 @@ def admin_routes(backend: BackendSlot, state: Path = Path()) -> list[web.RouteDe
         web.post("/v1/models", functools.partial(_upload_model, backend)),
         web.post("/v1/studies", functools.partial(_start_study, backend)),
         web.post("/v1/studies/{study}/end-wait", functools.partial(_end_wait, backend)),
+        web.get("/v1/studies/{study}/traceback", functools.partial(_get_traceback, backend)),
+        web.post("/v1/studies/{study}/traceback", functools.partial(_release_traceback, backend)),
         web.post("/v1/amendments", functools.partial(_amend_study, backend)),
         web.post("/v1/proposals", functools.partial(_propose_study, backend)),
         web.delete("/v1/proposals/{study}", functools.partial(_remove_proposal, backend)),
@@ -197,6 +200,28 @@ async def _end_wait(backend: BackendSlot, request: web.Request) -> web.Response:
     async with _audited(request, f"ends the wait of the study {logged_name} for its slow sites"):
         backend.node.end_wait(study)
     return web.Response(status=202)
+
+
+async def _get_traceback(backend: BackendSlot, request: web.Request) -> web.Response:
+    study: StudyName = _parse_query_value(request.match_info["study"], StudyName)
+    site: NodeName = _parse_query_value(request.query.get("site"), NodeName)
+    async with _audited(request, f"reads the traceback of the study {study} from {site}"):
+        traceback = backend.node.traceback(study, site)
+        return json_response(msgspec.json.encode(traceback))
+
+
+async def _release_traceback(backend: BackendSlot, request: web.Request) -> web.Response:
+    study: StudyName = _parse_query_value(request.match_info["study"], StudyName)
+    started_at: float = _parse_body(request.query.get("started_at", "").encode(), float, "the time of a start")
+    content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
+    traceback: ReleasedTraceback = _parse_body(content, ReleasedTraceback, "a traceback")
+
+    recipients = " and ".join(traceback.recipients)
+    async with _audited(request, f"releases a traceback of the study {study} to {recipients}"):
+        if not is_root_or_own_user(request.get_extra_info("socket")):
+            raise OperatorError("only root may release a traceback", remedy="use sudo p2pfl-node study traceback")
+        await backend.node.release_traceback(study, started_at, traceback)
+    return web.Response(status=204)
 
 
 async def _resign(backend: BackendSlot, request: web.Request) -> web.Response:

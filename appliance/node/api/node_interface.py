@@ -8,11 +8,12 @@ from aiohttp import web
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import NodeGoneError, error_headers
-from appliance.common.ids import Digest, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.common.zero_copy import Buffer
 from appliance.node.api.site_curves import RecordedRound
 from appliance.node.status.finished_studies import FinishedStudies
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.failure_reports import ReleasedTraceback
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
 from appliance.sdk.views.datasets import SiteDatasets
@@ -114,6 +115,12 @@ class NodeBackend(Protocol):
 
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Return a study's audit evidence as JSON. Iterating reads from disk. Raises OperatorError."""
+
+    def traceback(self, study: StudyName, site: NodeName) -> ReleasedTraceback:
+        """Return the traceback that a site has released to this one. Raises OperatorError."""
+
+    async def release_traceback(self, study: StudyName, started_at: float, traceback: ReleasedTraceback) -> None:
+        """Send this site's traceback to its recipients. Raises OperatorError."""
 
     def end_wait(self, study: StudyName) -> None:
         """Ask the leader to postpone the deadline of a study's open round no further. Raises OperatorError."""

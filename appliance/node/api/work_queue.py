@@ -15,7 +15,7 @@ from appliance.common.log_throttle import Throttle
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
-from appliance.federation.runtime.job_dependencies import StudyCode
+from appliance.federation.runtime.job_dependencies import FailedWork, StudyCode
 from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
@@ -107,6 +107,7 @@ class WorkQueue:
         self._work_available = asyncio.Event()
         self._is_closed = False
         self._process_failure = ""
+        self._failed_work: dict[StudyName, FailedWork] = {}
 
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
@@ -653,6 +654,14 @@ class WorkQueue:
         if kind:
             problems.append(SiteProblem(study=study.name, started_at=order.started_at, kind=kind, failure=failure))
         self.problems = tuple(problems[-MAX_SITE_PROBLEMS:])
+        if has_failed:
+            self._failed_work[study.name] = FailedWork(order=order, problem=problems[-1])
+
+    def take_failed_work(self) -> list[FailedWork]:
+        """Return each study's latest failure since the previous call. Unlike ``problems``, it outlasts a recovery."""
+        failed = list(self._failed_work.values())
+        self._failed_work.clear()
+        return failed
 
     def _record_contact(self, number: int) -> None:
         """Record that the program with this work is alive. Its reports may come from any thread or process."""

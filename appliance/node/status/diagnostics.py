@@ -185,9 +185,8 @@ def _mark_code_failures(problems: list[ProblemView], local_node: NodeName) -> li
         elif problem.node != local_node:
             marked.append(replace(problem, stops=absence is not None and absence.stops))
         else:
-            # Its command would be the one that shows this problem.
             has_fault = not studies_with_fault.isdisjoint({problem.study, None})
-            marked.append(replace(problem, command="", is_duplicate=has_fault))
+            marked.append(replace(problem, is_duplicate=has_fault))
     return marked
 
 

@@ -57,14 +57,17 @@ def find_code_exception(error: BaseException, code_dir: Path | None) -> BaseExce
 
 
 def _note_traceback(error: ApplianceError, cause: BaseException | None, code_dir: Path | None) -> None:
-    if cause is None:
-        return
+    if cause is not None:
+        error.add_note(format_traceback(cause, code_dir))
 
+
+def format_traceback(cause: BaseException, code_dir: Path | None) -> str:
+    """Format an exception from its first frame in the site's own code, with paths relative to ``code_dir``."""
     frames = _first_frame_in(code_dir, cause) or cause.__traceback__
     text = "".join(traceback.format_exception(type(cause), cause, frames))
     if code_dir is not None:
         text = text.replace(f'"{code_dir.absolute()}/', '"')
-    error.add_note(text)
+    return text
 
 
 def _first_frame_in(code_dir: Path | None, error: BaseException) -> TracebackType | None:

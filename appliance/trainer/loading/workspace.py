@@ -22,8 +22,13 @@ SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 
 
 def workspace_path(trainer_dir: Path, study: Study) -> Path:
-    short_digest = study.digest.removeprefix("sha256:")[:12]
-    return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
+    return revision_workspace_path(trainer_dir, study.name, study.digest)
+
+
+def revision_workspace_path(trainer_dir: Path, name: str, digest: str) -> Path:
+    """Return ``workspace_path`` for a revision whose settings may be gone."""
+    short_digest = digest.removeprefix("sha256:")[:12]
+    return trainer_dir.absolute() / WORKSPACES_DIR / f"{name}-{short_digest}"
 
 
 def cache_path(trainer_dir: Path, study: Study, *, has_other_datasets: bool = False) -> Path:

@@ -97,14 +97,15 @@ def _record_failure(cause: BaseException | str) -> None:
     if isinstance(cause, str):
         failure = Failure(text=cause)
     else:
-        _print_traceback(cause, setup["code"])
-        failure = locate_failure(cause, Path(setup["code"]))
+        text = _format_traceback(cause, setup["code"])
+        sys.stderr.write(text)
+        failure = locate_failure(cause, Path(setup["code"]))._replace(traceback=text)
 
     failure_path(setup["scratch"]).write_text(json.dumps(failure))
 
 
-def _print_traceback(error: BaseException, code: str) -> None:
-    """Print an exception without the frames that have started the program, and with paths relative to ``code``."""
+def _format_traceback(error: BaseException, code: str) -> str:
+    """Format an exception without the frames that have started the program, and with paths relative to ``code``."""
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
@@ -113,7 +114,7 @@ def _print_traceback(error: BaseException, code: str) -> None:
         while len(report.stack) > 1 and not report.stack[-1].filename.startswith(code):
             report.stack.pop()
     text = "".join(report.format())
-    sys.stderr.write(text.replace(f"{code}/", ""))
+    return text.replace(f"{code}/", "")
 
 
 def _run_script(name: str) -> None:

@@ -84,6 +84,7 @@ class Failure(NamedTuple):
         exception: the built-in type that other sites may learn; None if the failure was no exception.
         file, line: the innermost frame in the bundle, by its relative path; empty and 0 if there is none.
         kind: as in ``OperatorError``.
+        traceback: may quote the site's data, and leaves the site only if its operator releases it. It may be empty.
     """
 
     text: str
@@ -91,6 +92,7 @@ class Failure(NamedTuple):
     file: str = ""
     line: int = 0
     kind: str = OperatorError.kind
+    traceback: str = ""
 
     def __str__(self) -> str:
         if not self.file:

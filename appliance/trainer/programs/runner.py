@@ -27,6 +27,7 @@ from appliance.task_types.registry import task_type
 from appliance.trainer.confinement.launch import may_expose_export
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
+from appliance.trainer.loading.stored_traceback import store_traceback
 from appliance.trainer.loading.workspace import kept_state_path, revision_state_path, workspace_path
 from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.process.dataset_watch import DatasetWatch, UnfinishedExportError
@@ -157,7 +158,6 @@ class ProgramRunner:
     def run(self, site: Site, order: WorkOrder) -> None:
         """Run a study's program until it exits or must end. The program gets the same order from the node."""
         study = order.study
-        workspace = workspace_path(self.directory, study)
         own = OwnModel(self.directory, study)
         problem = ""
         try:
@@ -208,8 +208,15 @@ class ProgramRunner:
             self._retried_work = pending_work
             return
 
-        report_code_failure(site, pending_work, bundle, failure)
-        site.fail(_describe_failure(failure, study, workspace / LOG_FILE), pending_work)
+        self._fail_work(site, order, pending_work, bundle, failure)
+
+    def _fail_work(self, site: Site, order: WorkOrder, number: int, bundle: Bundle, failure: Failure) -> None:
+        """Fail the work with this number. ``order`` is the earlier work for which the program was started."""
+        store_traceback(self.directory, order, failure.traceback or str(failure))
+        report_code_failure(site, number, bundle, failure)
+
+        log_path = workspace_path(self.directory, order.study) / LOG_FILE
+        site.fail(_describe_failure(failure, order.study, log_path), number)
 
     def _end(self, site: Site, order: WorkOrder, program: Program, hangs: HangWatch, outcome: _Outcome) -> str:
         """Deal with a program that gets no more work. Return its problem, or an empty string."""

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from appliance.common.ids import start_id
 from appliance.protocol.base import wire_tag
 from appliance.protocol.data_descriptions import (
     DataDescription,
@@ -13,6 +14,14 @@ from appliance.protocol.data_descriptions import (
     DescriptionsReply,
     DescriptionsRequest,
     encode_descriptions,
+)
+from appliance.protocol.failure_reports import (
+    FailedRevision,
+    FailureAck,
+    FailureRecord,
+    FailureReport,
+    ReleasedTraceback,
+    SiteFailure,
 )
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
@@ -133,6 +142,11 @@ Message = (
     | CommittedChange
     | LegacyEntryPart
 )
+FAILED_REVISION = FailedRevision(number=2, digest=DIGEST, by="node1")
+FAILURE_RECORD = FailureRecord(
+    failure=SiteFailure(revision=FAILED_REVISION, work="train", round=3, exception="KeyError", file="a.py", line=7),
+    traceback=ReleasedTraceback(revision=FAILED_REVISION, at=1.8e9, recipients=("node0", "node1"), text="KeyError: 2"),
+)
 MESSAGES: dict[str, list[Message]] = {
     "mesh": [
         SignedStatement(
@@ -188,6 +202,8 @@ MESSAGES: dict[str, list[Message]] = {
         TransferReport(1000, 4000, 500, waits_for=("node1",), download="round"),
         DescriptionsRequest(ID),
         DescriptionsReply(ID, encode_descriptions({"loans": DESCRIPTION})),
+        FailureReport(start_id(DIGEST, 1.8e9), FAILURE_RECORD),
+        FailureAck(start_id(DIGEST, 1.8e9), FAILURE_RECORD.digest),
         NodeReport("c", "0.5.0", 1.8e9, 1.9e9, programs=SitePrograms(("loans",), "trainer")),
         ForwardedRequest(ID, RollBack(6, "loans")),
         ForwardedRequest(ID, StartStudy(START.study, InitialModel(DIGEST, has_own_loop=True))),

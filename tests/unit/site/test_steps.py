@@ -114,6 +114,7 @@ def test_failure_disappears_once_the_retry_gets_further(node, loop):
     step(1, retry)
     until(lambda: not node.queue.problems, "the failure disappears", within_s=5)
     assert retry.has_recovered
+    assert [each.order for each in node.queue.take_failed_work()] == [failed.order]
 
 
 def test_node_without_the_route_still_gets_the_result(node, loop, monkeypatch):

@@ -13,6 +13,7 @@ import {
 } from "./curves.js";
 import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
+import { failureCard, neverTrainedWarning } from "./failures.js";
 import { capitalize, count, number, plural } from "./format.js";
 import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard, statisticsCard } from "./methods.js";
 import { formatMetricOf, hasNoise, metricLabel, studyResult } from "./metrics.js";
@@ -367,6 +368,7 @@ function pair(key, ...cards) {
 function analysisSections(study, detailsEntry) {
   return [
     h("section", { id: "summary", class: "card", "aria-label": "Progress" }, progress(study), analysisSites(study)),
+    failureCard(study),
     analysisCards(study),
     pair("setup", approvalCard(study), settingsCard(detailsEntry)),
     detailsEntry.value && digestCard(methodsOf(study).value),
@@ -429,6 +431,7 @@ function trainingPage(study, detailsEntry) {
   return [
     sections.summary,
     amendmentCard(study),
+    failureCard(study),
     sections.curves,
     siteCurveCard(study, points),
     sections.performance,
@@ -452,7 +455,7 @@ export function studyPage({ name, query }) {
 
   const detailsEntry = detailsOf(study);
   const problems = store.status.problems.filter((problem) => concernsStudy(problem, study));
-  const heading = [studyHeading(study, detailsEntry.value)];
+  const heading = [studyHeading(study, detailsEntry.value), neverTrainedWarning(study)];
   if (!store.disconnected) heading.push(problemList(problems));
 
   if (study.is_analysis) return [heading, analysisSections(study, detailsEntry)];

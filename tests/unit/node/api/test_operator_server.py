@@ -7,6 +7,7 @@ import os
 import pwd
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import aiohttp
 import msgspec
@@ -20,7 +21,7 @@ from appliance.protocol.settings import Operator
 from appliance.protocol.study_validation import MAX_STUDY_BYTES
 from appliance.sdk.views.status import ReadinessView
 from tests.compatibility.vectors.make_messages import DIGEST as DECIDED
-from tests.compatibility.vectors.make_messages import REQUESTS
+from tests.compatibility.vectors.make_messages import FAILURE_RECORD, REQUESTS
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details
 from tests.unit.node.api.fake import DIGEST, NO_LEADER, WEIGHTS, FakeNode, served
@@ -280,6 +281,8 @@ PRIVILEGED_ROUTES = [
     ("POST", "/v1/requests"),
     ("POST", "/v1/resign"),
     ("POST", "/v1/studies/loans/end-wait"),
+    ("GET", "/v1/studies/loans/traceback"),
+    ("POST", "/v1/studies/loans/traceback"),
     ("POST", "/v1/reload"),
     ("POST", "/v1/revocations"),
     ("GET", "/v1/reviews"),
@@ -468,3 +471,13 @@ async def test_port_looks_up_the_user_once_for_each_connection(reader, monkeypat
             await response.read()
 
     assert len(lookups) == 1
+
+
+@pytest.mark.parametrize(("uid", "status"), [(0, 204), (os.geteuid() + 1, 409)])
+async def test_only_root_and_the_nodes_user_may_release_a_traceback(api, node, monkeypatch, uid, status) -> None:
+    node.release_traceback = AsyncMock()
+    monkeypatch.setattr("appliance.system.socket_auth._peer_credentials", lambda _: (1, uid, 0))
+    body = msgspec.json.encode(FAILURE_RECORD.traceback)
+    async with api.post("/v1/studies/loans/traceback?started_at=1.5", data=body) as response:
+        assert response.status == status
+    assert node.release_traceback.called == (status == 204)

@@ -21,7 +21,9 @@ from appliance.protocol.model_metadata import Gain
 from appliance.protocol.settings import Machine, Privacy, Rounds, StudiesSettings, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder, WorkResult
+from appliance.trainer.loading.stored_traceback import LATEST_FILE, StoredTraceback
 from appliance.trainer.loading.task_code import code_digest
+from appliance.trainer.loading.workspace import workspace_path
 from appliance.trainer.personalization.local_model import NEEDS_IDLE_CLUSTER, TURNED_OFF
 from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until
@@ -315,3 +317,15 @@ def test_task_that_cannot_be_created_has_its_traceback_only_in_the_log(trainer: 
         trainer.execute("first", study=study)
     assert "Traceback" not in str(raised.value)
     assert trainer.log.read_text().count('uncreatable.py", line 2') == 1
+
+
+def test_task_that_fails_in_a_round_leaves_its_traceback_in_the_workspace(trainer: TrainerProcess, tmp_path) -> None:
+    base = trainer.node.models.put(b"a model")
+    (tmp_path / "failing.py").write_text("def make(data, options, cache):\n    return options['x']\n")
+    study = Study("failing", task=TaskSettings("failing:make", code=code_digest("failing:make", tmp_path)))
+    trainer.approvals.add(study, "alice")
+    with pytest.raises(OperatorError, match="KeyError"):
+        trainer.execute("train", base, study=study)
+
+    content = (workspace_path(trainer.directory, study) / LATEST_FILE).read_bytes()
+    assert '"failing.py", line 2' in msgspec.json.decode(content, type=StoredTraceback).text
