@@ -122,7 +122,9 @@ STORED_PATHS = (
     StoredPath("trainer/local-layers/*", "a study's local layers", Replace()),
     StoredPath("trainer/programs/*", "a study's workspace", Replace()),
     StoredPath("trainer/own/*", "a study's local model, or a script's own model", Replace()),
-    _round_state("trainer/checkpoint", "checkpoints, stored updates, and what `federate` keeps"),
+    _round_state(
+        "trainer/checkpoint", "checkpoints, stored updates, and what `federate` keeps until a study is deleted"
+    ),
     _machine_state("trainer/data", "cached data"),
     _machine_state("trainer/unpacked-bundles", "running code, and each study's copy of its pinned files"),
     _machine_state("trainer/code", "leftover unpacked bundles"),

@@ -141,6 +141,8 @@ class FederatedLoop:
         self._own_buffers = self._module.copy_statistics()
         """The buffers as the script built them, until a round has shown which of them training changes."""
         self._has_trained = False
+        self._has_trained_state = False
+        """Whether the latest work has begun with the state after a round."""
         self._reported_at = 0.0
         self.part = range(0)
         """The epochs or steps that the latest number of ``run`` stands for."""
@@ -384,7 +386,9 @@ class FederatedLoop:
         if not saved:
             self._schedule.check(round_, self._notices)
             self._initialize_model_copies(range(len(self._model_copies)))
+            self._report_lost_state(round_)
         self._built.previous = round_.revision.previous
+        self._has_trained_state = max(saved, default=0) > 0
         self._state_round = None  # ``evaluate`` may change the kept objects too
         if not round_.trains:
             return
@@ -416,6 +420,15 @@ class FederatedLoop:
         self._schedule.continue_after(round_, saved_round, is_amended=True)
         if round_.trains:
             self._schedule.check(round_, self._notices)
+
+    def _report_lost_state(self, round_: Round) -> None:
+        may_have_trained = self._work is not None and self._work.order["has_trained"]
+        if round_.trains and may_have_trained and (self._script.local or not self._kept.is_empty):
+            self._notices.add(
+                "state-lost",
+                f"this site has no kept state from before round {round_.number}, so the objects of keep and the "
+                "tensors of local= begin anew. A restore removes that state, as does study files --remove",
+            )
 
     def _catch_up(self, round_: Round, saved_round: int) -> None:
         """Move the schedulers through the rounds that this site has missed, or else say that they are behind."""

@@ -44,7 +44,7 @@ class PersonalLoop(FederatedLoop):
     def _remember_work(self, round_: Round) -> None:
         if self._personal is None or self._work is None or round_.is_preliminary:
             return
-        has_trained_before_amendment = bool(round_.revision.key) and self._work.order["has_trained"]
+        has_trained_before_amendment = bool(round_.revision.key) and self._has_trained_state
         if round_.trains or self._personal.is_pending or has_trained_before_amendment:
             self._personal.remember(self._work)
 

@@ -113,4 +113,4 @@ def test_pause_and_killed_trainer_change_neither_the_rates_nor_the_model(cluster
     (cluster.work_dir / "gates/closed-4").unlink()
 
     assert outcome(cluster, "rough") == calm
-    until(lambda: not list(cluster.folder.glob("*/state/trainer/checkpoint/kept-*/*")), "the state's removal")
+    assert list(cluster["node1"].config.state.glob("trainer/checkpoint/kept-*/rough-*"))  # for an amendment

@@ -54,7 +54,7 @@ torch.save(model.state_dict(), folder / "model.pt")
 class Run:
     """One study. Its script stays in each epoch of ``held`` until ``release``."""
 
-    def __init__(self, cluster, name, *, held=(), personal_epochs=4):
+    def __init__(self, cluster, name, *, held=(), personal_epochs=4, rounds=2):
         self.cluster = cluster
         self.name = name
         self.folder = cluster.work_dir / name
@@ -64,7 +64,7 @@ class Run:
             (self.folder / f"hold-{epoch}").touch()
 
         script = cluster.work_dir / "code" / "train.py"
-        cluster.run("study", "new", name, script, "--rounds", 2, "--all-sites", "--", self.folder, personal_epochs)
+        cluster.run("study", "new", name, script, "--rounds", rounds, "--all-sites", "--", self.folder, personal_epochs)
         path = cluster.work_dir / f"{name}.toml"
         path.write_text(re.sub(r"(?m)^interval_s = .*", "interval_s = 0.0", path.read_text()))
         cluster.run("study", "start", path)
@@ -113,6 +113,28 @@ def restart_trainer(cluster):
 
 def has_ended(pid):
     return not os.path.exists(f"/proc/{pid}")
+
+
+@pytest.mark.release
+def test_extension_ends_the_personal_epochs_and_gives_the_model_of_the_longer_study(cluster):
+    expected = Run(cluster, "longer", personal_epochs=2, rounds=4).export()
+
+    run = Run(cluster, "extended", held=[3])
+    pid = run.wait_in(3)
+    script = cluster.work_dir / "amended" / "train.py"
+    script.parent.mkdir()
+    amend = ["study", "amend", "extended", script, "--rounds", 4, "--", run.folder, 2]
+    script.write_text(SCRIPT.replace("optim.Adam", "optim.RMSprop"))
+    assert "--reset RMSprop" in cluster.invoke(*amend).stdout
+    assert not has_ended(pid)
+
+    script.write_text(SCRIPT)
+    cluster.run(*amend)
+    until(lambda: has_ended(pid), "the first revision's script ends")
+    run.wait_in(3, starts=2)
+    assert not (run.folder / "model.pt").exists()
+    run.release(3)
+    torch.testing.assert_close(run.export(), expected, rtol=0, atol=0)
 
 
 def test_kills_of_the_script_the_trainer_and_the_node_leave_the_model_unchanged(cluster):

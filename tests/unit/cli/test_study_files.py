@@ -18,7 +18,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, ScratchDirectory
-from appliance.trainer.loading.workspace import workspace_path
+from appliance.trainer.loading.workspace import kept_state_path, workspace_path
 
 BUNDLE = Bundle({"train.py": ""})
 STUDY = Study("loans", task=TaskSettings("script", options={"script": "train.py"}, bundle=BUNDLE.digest))
@@ -96,6 +96,17 @@ def test_only_listed_directories_are_removed(site):
     for path in (ledgers, site.unrelated, site.workspace / "../../privacy"):
         assert site.run("study", "files", "--yes", "--remove", site.rows, "--remove", path).exit_code == 1
     assert all(path.exists() for path in (ledgers, site.unrelated, site.rows))
+
+
+def test_kept_state_is_removed_unless_its_script_runs(site, monkeypatch):
+    state = fill(kept_state_path(site.trainer, STUDY) / "loans-a-1.5-0-of-1")
+    assert state in sizes(site.run("study", "files").output)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(study_files_job, "is_workspace_in_use", lambda _, workspace: workspace == site.workspace)
+        assert site.run("study", "files", "--yes", "--remove", state).exit_code == 1
+    assert site.run("study", "files", "--yes", "--remove", state).exit_code == 0
+    assert not state.exists()
 
 
 def test_links_are_not_followed(site, tmp_path):

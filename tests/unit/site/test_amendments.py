@@ -6,10 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 from torch.optim import SGD, Adam, lr_scheduler
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.study import Amends
 from appliance.site.pytorch.amended_state import STATE_MISFIT
 from appliance.site.pytorch.kept_state import KeptObjects
 from p2pfl_node import federate
@@ -117,8 +119,9 @@ def test_amendment_without_a_change_gives_the_uninterrupted_model(tmp_path, stud
     assert_same(train(study, 3, 3, 4, schedule=schedule), expected)
 
 
+@pytest.mark.ci_cases("rate-cosine", "length-cosine", "rate-none", "length-lambda")
 @pytest.mark.parametrize("schedule", sorted(SCHEDULERS.keys() - {"plateau"}))
-@pytest.mark.parametrize("change", [{"lr": 0.01}, {"epochs": 6}])
+@pytest.mark.parametrize("change", [{"lr": 0.01}, {"epochs": 6}], ids=["rate", "length"])
 def test_changed_rate_or_length_takes_effect_at_the_kept_position(study, schedule, change):
     expected = script(schedule=schedule, **change).rates
     train(study, 1, 2, schedule=schedule)
@@ -267,6 +270,26 @@ def test_trial_rejects_more_rounds_without_more_steps(study):
     train(study, 1, 2, 3, 4, steps=8)
     study.amend(last=5)
     assert try_amendment(study, steps=8) is not None
+
+
+@pytest.mark.parametrize("settings", [{}, {"steps": 8}])
+def test_script_that_its_site_has_started_continues_across_an_amendment(tmp_path, settings):
+    class AmendedInRound3(OneSiteStudy):
+        def _ask(self, kind, round_, base):
+            if round_ == 3 and not self.study.amends:
+                self.study = replace(self.study, amends=Amends(2, self.study.digest, self.study.digest))
+                self._ask(kind, round_, base)
+            return super()._ask(kind, round_, base)
+
+    with AmendedInRound3(tmp_path, [1, 2, 3, 4]).running() as study:
+        run = script(study, **settings)
+    assert_same(run, uninterrupted(tmp_path, **settings))
+
+
+def test_site_that_has_lost_its_state_says_so(tmp_path, notices):
+    with OneSiteStudy(tmp_path, [3], order={"has_trained": True}).running() as study:
+        script(study)
+    assert "state-lost" in notices
 
 
 @pytest.mark.parametrize("rounds", [[3, 4], [1, 4]])

@@ -10,7 +10,7 @@ from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
 from appliance.consent.approvals import Approvals
 from appliance.protocol.settings import Rounds, Training
-from appliance.protocol.study import Study
+from appliance.protocol.study import Amends, Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.personalization import background_training
 from appliance.trainer.personalization.background_training import BackgroundTrainer
@@ -180,7 +180,8 @@ def test_local_model_of_deleted_study_is_removed(process: FakeTaskProcess) -> No
     process.node.set_idle_policy(studies=None)
     assert not process.exited.wait(0.5), "a node without a leader may not know the list of studies yet"
     assert process.store.records().keys() == {STUDY.name, "kept"}
-    process.node.set_idle_policy(studies={"kept": kept.digest})
+    amended = Study("kept", amends=Amends(2, kept.digest, kept.digest))
+    process.node.set_idle_policy(studies={"kept": amended.digest}, revisions={"kept": (kept.digest, amended.digest)})
     until(lambda: process.store.get(STUDY.name) is None, "it is removed")
     assert process.store.records().keys() == {"kept"}
     names = {path.name for path in (process.directory / "own").iterdir()}

@@ -9,7 +9,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings, Training
-from appliance.protocol.study import Study
+from appliance.protocol.study import Amends, Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.process.dataset_watch import DatasetWatch
@@ -64,6 +64,18 @@ def test_repeated_round_fails_until_the_table_is_restored(tmp_path):
     export(site.table, 300)
     assert site.execute("train", site.base) == site.first
     assert site.report.state.changes == 0
+
+
+def test_amendment_neither_forgets_a_change_nor_allows_a_second_result_on_other_rows(tmp_path):
+    site = Site(tmp_path)
+    export(site.table, 310)
+    site.execute("train", site.first.weights, 2)
+
+    site.study = replace(STUDY, rounds=Rounds(last=4), amends=Amends(2, STUDY.digest, STUDY.digest))
+    with pytest.raises(OperatorError, match="study stop s"):
+        site.execute("train", site.base, 3)
+    site.execute("train", site.first.weights, 2)
+    assert site.report.state.changes == 1
 
 
 @pytest.mark.parametrize(("rows", "is_taken"), [(300, False), (310, True)])
