@@ -264,7 +264,7 @@ class AmendedState:
             return False
 
         self._named_states["local"] = {**present, **common}
-        return stored.keys() == present.keys()
+        return set(stored) == set(present)
 
     def _select_outside_parameters(self) -> bool:
         """Like ``_select_local_tensors``, for the parameters that an optimizer trains outside the model."""

@@ -21,7 +21,8 @@ def unwrap(kept: Any) -> Any:
 def is_optimizer(kept: Any) -> bool:
     if not hasattr(kept, "param_groups") or not hasattr(kept, "state_dict"):
         return False
-    return {"state", "param_groups"} <= kept.state_dict().keys()
+    state = kept.state_dict()
+    return "state" in state and "param_groups" in state
 
 
 def is_scheduler(kept: Any) -> bool:

@@ -129,8 +129,8 @@ class CheckpointPruner:
             return
 
         names = {digest: name for name, digest in policy.studies.items() if name in info.studies}
-        for name in policy.revisions.keys() & info.studies.keys():
-            names.update(dict.fromkeys(policy.revisions[name], name))
+        for amended in policy.revisions.keys() & info.studies.keys():
+            names.update(dict.fromkeys(policy.revisions[amended], amended))
 
         missing_since = {}
         for path in paths:
