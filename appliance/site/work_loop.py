@@ -175,7 +175,7 @@ class WorkLoop:
             if order["kind"] == INITIAL_MODEL:
                 if not self.model.has_initial_weights:
                     return base
-                if "amends" in order["study"]:
+                if base and "amends" in order["study"]:  # a dry run builds its own model
                     self.model.check_amendment(base)
                 return self.model.initial_model(base)
 
