@@ -113,8 +113,9 @@ def _exposed_sites(history: History, state: StudyState) -> set[NodeName]:
     """Return the sites that must agree before a study's next sum."""
     members = history.members
     plan = leading_core(history.cluster).studies.build_plan(state)
-    able = state.approvers(state.sites(members)) - history.failed
-    return {each.site for each in plan.find_exposures(plan.expected_cohort(able, members), members)}
+    approvers = state.approvers(state.sites(members))
+    exposures = plan.find_exposures(plan.expected_cohort(approvers - history.failed, members), members)
+    return {each.site for each in [*exposures, *plan.find_blocking_exposures(approvers, members)]}
 
 
 async def _agree_to_repeated_sum(history: History, state: StudyState) -> None:
