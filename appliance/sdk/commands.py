@@ -38,18 +38,42 @@ def run_command(config: Path, command: str, arguments: Sequence[object], options
     return pipe_command(config, command, arguments, options, content=b"").decode(errors="replace")
 
 
+def run_script_command(
+    config: Path,
+    command: str,
+    paths: Sequence[object],
+    options: Mapping[str, object],
+    script_arguments: Sequence[object] | None,
+) -> str:
+    """Like ``run_command``, for a command that takes a script's own arguments after ``--``.
+
+    The node's file is passed in the environment, because ``simulate --config`` would make it the only site.
+
+    Args:
+        paths: the names and paths that precede the options.
+        script_arguments: None omits ``--``, which is not the same as passing no arguments.
+    """
+    if isinstance(script_arguments, str | bytes | Mapping):
+        raise OperatorError('arguments: must be a list, such as ["--lr", 0.1]')
+
+    words = [*command.split(), *map(str, paths), *_format_options(options)]
+    if script_arguments is not None:
+        words += ["--", *map(str, script_arguments)]
+    return _run(config, command, words, content=b"").decode(errors="replace")
+
+
 def pipe_command(
     config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object], content: bytes
 ) -> bytes:
     """Like ``run_command``, with ``content`` as standard input."""
-    words = [*_find_program(config), *command.split(), f"--config={config}"]
-    for name, value in options.items():
-        words += _format_option(name, value)
-    words += ["--", *map(str, arguments)]
+    words = [*command.split(), f"--config={config}", *_format_options(options), "--", *map(str, arguments)]
+    return _run(config, command, words, content)
 
-    environment = os.environ | {FIELDS_VARIABLE: "1"}
+
+def _run(config: Path, command: str, words: Sequence[str], content: bytes) -> bytes:
+    environment = os.environ | {FIELDS_VARIABLE: "1", "P2PFL_CONFIG": str(config)}
     process = subprocess.run(  # noqa: S603 - this product's own command, without a shell
-        words, input=content, env=environment, capture_output=True, check=False
+        [*_find_program(config), *words], input=content, env=environment, capture_output=True, check=False
     )
     stderr = process.stderr.decode(errors="replace")
     if process.returncode == 0:
@@ -75,6 +99,10 @@ def _find_program(config: Path) -> list[str]:
     if program is None:
         raise OperatorError("this method needs the command p2pfl-node", remedy="add its directory to PATH")
     return [program]
+
+
+def _format_options(options: Mapping[str, object]) -> list[str]:
+    return [word for name, value in options.items() for word in _format_option(name, value)]
 
 
 def _format_option(name: str, value: object) -> list[str]:

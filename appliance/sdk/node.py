@@ -5,7 +5,7 @@ import os
 import sys
 import time
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -24,11 +24,12 @@ from appliance.protocol.metric_noise import margin_columns
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import SCRIPT_TASK
 from appliance.protocol.study import Study
 from appliance.sdk import approval, proposals
 from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
-from appliance.sdk.commands import pipe_command, run_command
+from appliance.sdk.commands import pipe_command, run_command, run_script_command
 from appliance.sdk.compared_results import fetch_compared_result
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
@@ -123,6 +124,8 @@ def study_row(details: StudyDetails, validation_note: str = "") -> Row:
         "threshold": details.study.task.threshold,
         "source_study": details.source_study,
         "source_version": details.source_version,
+        "revision": view.revision,
+        "amendment_digest": None if view.amendment is None else view.amendment.digest,
     }
 
 
@@ -208,8 +211,8 @@ class Node:
     Methods that list something return *rows*, which are flat dictionaries that ``pandas.DataFrame`` accepts. Times are
     ``datetime`` objects. Every method raises ``OperatorError`` if it fails.
 
-    ``draft``, ``report``, ``export`` and ``predict`` run the ``p2pfl-node`` command, so it must be installed on this
-    machine. The other methods raise ``NodeGoneError`` if the node does not respond.
+    ``code``, ``draft``, ``simulate``, ``report``, ``export`` and ``predict`` run the ``p2pfl-node`` command, so it must
+    be installed on this machine. The other methods raise ``NodeGoneError`` if the node does not respond.
 
     Args:
         config: The node's configuration file. The default is ``P2PFL_CONFIG``, or else the installed node's file.
@@ -370,11 +373,25 @@ class Node:
         settings.pop("amends", None)
         return settings
 
-    def draft(self, name: str, **options: object) -> Path:
+    def code(self, study: str) -> str:
+        """Return the files of a study's bundle as ``study code`` prints them, or those of its pending amendment.
+
+        None of the code runs. Like ``settings``, this counts as this site's review for ``approve``.
+        """
+        return run_command(self._file, "study code", [study], {})
+
+    def draft(
+        self,
+        name: str,
+        script: Path | str | None = None,
+        arguments: Sequence[object] | None = None,
+        **options: object,
+    ) -> Path:
         """Write the study file ``NAME.toml`` as ``study new`` does, and return its path.
 
         ```python
         path = node.draft("risk", label="died", all_sites=True)
+        path = node.draft("scans", "train.py", ["--lr", 0.1], rounds=10)
         node.start(path)
         ```
 
@@ -382,13 +399,46 @@ class Node:
 
         Args:
             name: The study's name.
+            script: A training script, which the study sends to the sites with the code in its directory.
+            arguments: The script's arguments. With ``from_``, they replace those of the original.
             **options: The options of ``study new``. Pass a list to repeat an option, and write ``--class`` and
                 ``--from`` as ``class_`` and ``from_``.
         """
         options = {key.removesuffix("_"): value for key, value in options.items()}
-        report = run_command(self._file, "study new", [name], options)
+        paths = [name] if script is None else [name, script]
+        report = run_script_command(self._file, "study new", paths, {"config": self._file, **options}, arguments)
         sys.stderr.write(report)  # not logged, because the user must see which values the draft discloses
         return Path(name.removesuffix(".toml") + ".toml").absolute()
+
+    def simulate(
+        self, study: Path | str, arguments: Sequence[object] | None = None, **options: object
+    ) -> dict[str, Any] | None:
+        """Run a study file or a script on simulated sites on this machine, as ``simulate`` does.
+
+        ```python
+        results = node.simulate("train.py", ["--lr", 0.1], data=["a", "b", "c"])
+        ```
+
+        The command's tables and notes appear when it has ended.
+
+        Args:
+            study: The path of a study file, such as the result of ``draft``, or of a training script.
+            arguments: The arguments of a script that has no study file.
+            **options: The options of ``simulate``. Pass a list to repeat an option.
+
+        Returns:
+            For a script or its study, the results of ``simulate --json``, with the ``curves`` and each site's metrics.
+            For another task, None.
+        """
+        path = Path(study)
+        has_script = path.suffix == ".py" or load_study(path).task.name == SCRIPT_TASK
+        output = run_script_command(self._file, "simulate", [path], {**options, "json": has_script}, arguments)
+        if not has_script:
+            sys.stderr.write(output)
+            return None
+
+        results: dict[str, Any] = msgspec.json.decode(output)
+        return results
 
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
         """Start a study on the cluster, approve it at this site, and return its name.
@@ -432,9 +482,10 @@ class Node:
 
         Args:
             study: The study's name.
-            digest: The digest that you have reviewed, from ``studies``. The study is approved only if it still has this
-                digest. A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``. Without a digest, the
-                approval fails for a proposal, and for a study that has changed since this site last viewed it.
+            digest: The ``digest`` or the ``amendment_digest`` that you have reviewed, from ``studies``. The study is
+                approved only if it still has this digest. A prefix of fewer than 40 digits is unsafe, and causes a
+                ``UserWarning``. Without a digest, the approval fails for a proposal, and for a study that has changed
+                since this site last viewed it.
             variants: The total number of the study's variants that the approval covers. 0 only withdraws the approval
                 of variants.
             note: A text that all members read.
