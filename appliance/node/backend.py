@@ -109,7 +109,7 @@ class Backend:
         self._amender = StudyAmender(dispatcher.context, study_starter, dispatcher.handlers.requests)
         self._variants = variants
         self._proposals = proposals
-        self._monitor = Monitor(config, core, services, dispatcher, study_starter)
+        self._monitor = Monitor(config, core, services, dispatcher, study_starter, list_proposals=proposals.views)
         self._finished_details: dict[StudyName, tuple[FinishedView, StudyDetails]] = {}
 
     def status(self) -> Status:

@@ -45,7 +45,7 @@ class JournalHandler(logging.Handler):
     can be overridden per record through ``extra``.
     """
 
-    EXTRA_FIELDS = ("peer", "round", "term")
+    EXTRA_FIELDS = ("peer", "round", "term", "event", "study")
 
     def __init__(self, path: Path = SOCKET) -> None:
         """Raises OSError if no journal listens at ``path``."""

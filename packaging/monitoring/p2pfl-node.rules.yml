@@ -90,12 +90,36 @@ groups:
             p2pfl-node status on any node shows the remedy.
 
       - alert: P2pflStudyPaused
-        expr: max by (job, study) (p2pfl_study_problem{kind="study-paused"})
+        expr: max by (job, study) (p2pfl_study_paused_itself)
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The study {{ $labels.study }} of {{ $labels.job }} was paused after repeated rollbacks"
-          description: "p2pfl-node status shows the last reason. Remove the cause, then run p2pfl-node study resume {{ $labels.study }}."
+          summary: "The study {{ $labels.study }} of {{ $labels.job }} has paused itself"
+          description: "p2pfl-node status shows the reason. Remove the cause, then run p2pfl-node study resume {{ $labels.study }}."
+
+      # Each node reports only its own site's decisions.
+      - alert: P2pflDecisionDue
+        expr: max by (job, site, study, subject) (p2pfl_decision_due)
+        for: 1m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.study }} awaits a decision of {{ $labels.site }} ({{ $labels.subject }})"
+          description: "On {{ $labels.site }}, review it with p2pfl-node study show {{ $labels.study }}, and approve or refuse it."
+
+      # A node reports an outcome for one hour, so these two alerts resolve by themselves.
+      - alert: P2pflStudyFinished
+        expr: max by (job, study) (p2pfl_study_ended{outcome="finished"})
+        labels: {severity: info}
+        annotations:
+          summary: "The study {{ $labels.study }} of {{ $labels.job }} has finished"
+          description: "p2pfl-node study result {{ $labels.study }} shows its result."
+
+      - alert: P2pflStudyFailed
+        expr: max by (job, study) (p2pfl_study_ended{outcome="failed"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The study {{ $labels.study }} of {{ $labels.job }} has failed"
+          description: "p2pfl-node study show {{ $labels.study }} shows the cause."
 
       - alert: P2pflSiteStandsApart
         expr: max by (job, study, sites) (p2pfl_study_problem{kind=~"large-update|update-limited|metrics-outlier"})

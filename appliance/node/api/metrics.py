@@ -19,6 +19,7 @@ from appliance.node.status.cluster_health import count_quorum
 from appliance.node.status.finished_studies import FinishedStudies
 from appliance.node.status.formatting import SECONDS_PER_DAY
 from appliance.node.status.host_diagnostics import compute_clock_skew
+from appliance.node.status.study_events import find_due_decisions, has_paused_itself
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.sdk.views.models import EvaluationView, LineageEntry
 from appliance.sdk.views.problems import ProblemView
@@ -108,6 +109,7 @@ class _NodeCollector(Collector):
 
         yield _gauge("overdue_seconds", "Time for which a new global model has been overdue", status.overdue_s)
         yield _study_problem_gauge(status.problems)
+        yield from _study_event_gauges(status)
         yield from _participation_gauges(self._unfinished)
         yield _site_work_gauge(status)
 
@@ -259,6 +261,23 @@ def _study_problem_gauge(problems: Iterable[ProblemView]) -> Metric:
             sites = problem.node or ", ".join(problem.waits_for)
             family.add_metric([problem.study, problem.kind, sites], 1.0)
     return family
+
+
+def _study_event_gauges(status: Status) -> Iterator[Metric]:
+    due_help = "1 for each study, amendment, proposal or repeated sum that awaits this site's decision"
+    due = GaugeMetricFamily("p2pfl_decision_due", due_help, labels=["site", "study", "subject"])
+    for decision in find_due_decisions(status.studies, status.node):
+        due.add_metric([status.node, decision.study, decision.subject], 1.0)
+    yield due
+
+    ended_help = "1 for each study that has ended in the last hour: finished, failed, or stopped by an operator"
+    ended = GaugeMetricFamily("p2pfl_study_ended", ended_help, labels=["study", "outcome"])
+    for study, outcome in sorted(status.recent_outcomes.items()):
+        ended.add_metric([study, outcome], 1.0)
+    yield ended
+
+    paused = {study.name: 1.0 for study in status.studies if has_paused_itself(study)}
+    yield _labelled_gauge("study_paused_itself", "1 for each paused study that no operator has paused", "study", paused)
 
 
 def _participation_gauges(studies: Iterable[StudyView]) -> Iterator[Metric]:

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 import yaml
 
+from appliance.federation.studies.state import PAUSED_AFTER_FAILURES
 from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Member
@@ -102,6 +103,10 @@ def _study_has_problem(kind: str, site: str | None = None) -> Callable[[FakeNode
     return _change(studies=[study(problems=[ProblemView(kind, "", "", node=site, study="digits")])])
 
 
+def _study_is_paused(cause: str) -> Callable[[FakeNode], None]:
+    return _change(studies=[study(state="paused", text=f"paused: {cause}")])
+
+
 def _clock_is_wrong(node: FakeNode) -> None:
     ahead = {"node0": 0.0, "node1": 0.2, "node2": 10_800.0}
     nodes = {name: node_view(name, clock_ahead_s=by) for name, by in ahead.items()}
@@ -122,7 +127,21 @@ FAULTS: dict[str, tuple[int, Callable[[FakeNode], None], set[str]]] = {
     "site-refuses": (5, _site_refuses, set()),
     "rounds-stop": (5, _rounds_stop, {"P2pflNoNewModel"}),
     "study-stalls": (5, _change(studies=[study(stall=StallView(2000.0, ["node2"]))]), {"P2pflStudyBlocked"}),
-    "study-paused": (5, _study_has_problem("study-paused"), {"P2pflStudyPaused"}),
+    "study-paused": (
+        5,
+        _study_is_paused(PAUSED_AFTER_FAILURES),
+        {"P2pflStudyPaused"},
+    ),
+    "operator-pauses": (
+        5,
+        _study_is_paused("an operator at node1 paused it"),
+        set(),
+    ),
+    "decision-due": (5, _change(studies=[study(undecided=("node0",))]), {"P2pflDecisionDue"}),
+    "others-decision": (5, _change(studies=[study(undecided=("node1",))]), set()),
+    "just-finished": (5, _change(recent_outcomes={"digits": "finished"}), {"P2pflStudyFinished"}),
+    "just-failed": (5, _change(recent_outcomes={"digits": "failed"}), {"P2pflStudyFailed"}),
+    "just-stopped": (5, _change(recent_outcomes={"digits": "stopped"}), set()),
     "outlier": (5, _study_has_problem("metrics-outlier", "node2"), {"P2pflSiteStandsApart"}),
     "nights": (5, _sites_train_at_night, set()),
     "study-finished": (5, _study_finishes, set()),
@@ -272,17 +291,36 @@ def test_alert_lasts_as_long_as_a_total_outage(tmp_path):
         'up{job="another-product"}': "1x10 0x3120",
     }
     firing_jobs = {"5m": [], "1h": ["removed", "returns"], "25h": ["returns"], "50h": ["returns"], "51h": []}
+    firing = {elapsed: [f'{{job="{job}"}}' for job in jobs] for elapsed, jobs in firing_jobs.items()}
+    _test_rules(tmp_path, series, 'count by (job) (ALERTS{alertname="P2pflNoLeader", alertstate="firing"})', firing)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+def test_alerts_about_studies_fire_once_for_a_cluster_and_resolve(tmp_path):
+    series = {
+        'p2pfl_decision_due{job="c", site="a", study="s", subject="amendment"}': "1x10 stale",
+        'p2pfl_study_paused_itself{job="c", study="s"}': "_x20 1x10 stale",
+        'p2pfl_study_ended{job="c", instance="a", study="s", outcome="finished"}': "_x40 1x60 stale",
+        'p2pfl_study_ended{job="c", instance="b", study="s", outcome="finished"}': "_x41 1x60 stale",
+        'p2pfl_study_ended{job="c", study="t", outcome="failed"}': "_x110 1x60 stale",
+        'p2pfl_study_ended{job="c", study="u", outcome="stopped"}': "1x60 stale",
+    }
+    names = {"5m": "DecisionDue", "25m": "StudyPaused", "50m": "StudyFinished", "2h": "StudyFailed"}
+    firing = {elapsed: [f'{{alertname="P2pfl{name}"}}'] for elapsed, name in names.items()}
+    firing |= {elapsed: [] for elapsed in ("15m", "35m", "105m", "3h")}
+    _test_rules(tmp_path, series, 'count by (alertname) (ALERTS{alertstate="firing"})', firing)
+
+
+def _test_rules(folder: Path, series: dict[str, str], query: str, expected: dict[str, list[str]]) -> None:
+    """Check with promtool which labels a query has at each time. The series have one sample per minute."""
     checks = [
-        {
-            "expr": 'count by (job) (ALERTS{alertname="P2pflNoLeader", alertstate="firing"})',
-            "eval_time": elapsed,
-            "exp_samples": [{"labels": f'{{job="{job}"}}', "value": 1} for job in jobs],
-        }
-        for elapsed, jobs in firing_jobs.items()
+        {"expr": query, "eval_time": elapsed, "exp_samples": [{"labels": each, "value": 1} for each in labels]}
+        for elapsed, labels in expected.items()
     ]
     inputs = [{"series": name, "values": values} for name, values in series.items()]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
-    path = tmp_path / "test.yml"
+    path = folder / "test.yml"
     path.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "tests": [test]}))
 
     result = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
