@@ -90,8 +90,9 @@ class StudyEventTracker:
         has_caught_up: whether the tracker has seen a current log. Until then, a pause or an end may be a replay.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, started_at: Monotonic) -> None:
         self.has_caught_up = False
+        self._started_at = started_at
         self._index: StudyIndex | None = None
         self._ends: dict[str, object] = {}
         """How each study has last ended, by its start. A withdrawn extension returns to the same value."""
@@ -145,18 +146,19 @@ class StudyEventTracker:
         self._outcomes = {name: outcome for name, outcome in self._outcomes.items() if name in finished}
 
         # An end from before this node's start is no event, but its alert lasts as long as on the other nodes.
-        left_s = dict.fromkeys(ended, OUTCOME_DURATION_S)
+        ages_s = dict.fromkeys(ended, 0.0)
         if not self.has_caught_up:
-            left_s = {name: OUTCOME_DURATION_S - _age_s(state, at) for name, state in ended.items()}
-        recent = [name for name, seconds in left_s.items() if seconds > 0]
+            ages_s = {name: _age_s(state, at) for name, state in ended.items()}
+        recent = [name for name, age_s in ages_s.items() if age_s < OUTCOME_DURATION_S]
         if not recent:
             return []
 
         events = []
         for view in build(recent):
             outcome = find_outcome(view)
-            self._outcomes[view.name] = outcome, now + left_s[view.name]
-            if self.has_caught_up and outcome != "stopped":  # the operator's request is logged already
+            ended_at = now - ages_s[view.name]
+            self._outcomes[view.name] = outcome, ended_at + OUTCOME_DURATION_S
+            if ended_at > self._started_at and outcome != "stopped":  # the operator's request is logged already
                 events.append(_describe_end(view, outcome))
         return events
 

@@ -28,6 +28,7 @@ INTENDED_CHANGES = (
     "package / problems: analysis-interrupted ",
     "package / environment: P2PFL_LEDGER ",
     "python / p2pfl_node.train_private:",
+    "python / p2pfl_node.Node.draft:",
     "commands / p2pfl-node init / --accept: default changed",
     *(
         f"python / {module}.Task.{name}:"

@@ -54,7 +54,7 @@ def test_pause_is_an_event_once_unless_an_operator_asked_or_it_predates_the_star
     paused = study(state="paused", text=f"paused: {PAUSED_AFTER_FAILURES}")
     by_operator = study(state="paused", text="paused: an operator at node1 paused it")
     preempted = study(state="paused", is_preempted=True)
-    tracker = StudyEventTracker()
+    tracker = StudyEventTracker(started_at=0.0)
     assert tracker.observe_pauses([paused]) == []
     tracker.has_caught_up = True
 
@@ -67,7 +67,7 @@ def test_pause_is_an_event_once_unless_an_operator_asked_or_it_predates_the_star
 def test_outcome_from_before_the_start_is_no_event_and_expires_with_its_age(age_s, left_s):
     studies = Studies()
     studies.by_name["digits"] = StudyState(Study("digits"), InitialModel(compute_digest(b"")), "node0", 0.0, "finished")
-    tracker = StudyEventTracker()
+    tracker = StudyEventTracker(started_at=0.0)
 
     events = tracker.observe_ends(studies, lambda _: [study(state="finished")], now=0.0, at=age_s)
 
