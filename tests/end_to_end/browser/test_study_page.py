@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from playwright.async_api import Browser, expect
 
 from appliance.protocol.settings import Rounds, TaskSettings
+from appliance.sdk.views.amendments import AmendmentView
 from appliance.sdk.views.problems import ProblemView
 from tests.end_to_end.browser import scenes, study_scenes
 from tests.end_to_end.browser.conftest import ConsolePage, open_console, open_node
@@ -62,6 +63,30 @@ async def test_script_has_no_empty_panels_and_no_default_hyperparameters(browser
         rows = await _rows(view, "Values in each study")
         [rates] = [values for key, *values in rows if key == "training.learning_rate"]
         assert sorted(rates) == ["0.001", "–"]
+        assert view.errors == []
+
+
+async def test_amended_study_marks_its_revisions_and_shows_the_pending_amendment(browser: Browser) -> None:
+    node = study_scenes.typical()
+    entries = [replace(entry, revision=2 if entry.version > 3 else 1) for entry in history(6, binary)]
+    pending = AmendmentView(
+        revision=3,
+        digest=LOANS.digest,
+        by="node0",
+        at=0.0,
+        approved_by=["node0"],
+        refused_by=["node1"],
+        undecided=["node2"],
+        lacks=0,
+        notes={"node1": MARKUP},
+        text="revision 3 waits",
+    )
+    node.put(replace(LOANS, name="amended"), entries, revision=2, amendment=pending)
+    async with open_node(browser, node, "/study/amended") as view:
+        assert await view.page.locator("#curve line.amendment").count() == 1
+        rows = await _rows(view, "Decision of each site on the amendment")
+        assert [decision for _, decision, _ in rows] == ["not decided", "refused", "approved"]
+        assert MARKUP in await view.page.inner_text("#amendment")
         assert view.errors == []
 
 

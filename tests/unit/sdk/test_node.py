@@ -319,3 +319,10 @@ async def test_studies_with_an_external_site_have_the_internal_metric(file: Path
 
     [study] = await _with_node(file, fake, lambda node: node.studies())
     assert (study.get("compared.loss"), study["loss"]) == (0.2, 0.3)
+
+
+@pytest.mark.slow
+async def test_code_of_a_study_without_a_bundle_raises_the_commands_error(file: Path, fake: FakeNode) -> None:
+    name = fake.details[0].study.name
+    with pytest.raises(OperatorError, match="carries no code"):
+        await _with_node(file, fake, lambda node: node.code(name))
