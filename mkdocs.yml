@@ -75,6 +75,7 @@ nav:
       - Review a study: guides/review.md
       - Work without root: guides/proposals-and-variants.md
       - Send code with a study: guides/code-bundles.md
+      - Amend a study: guides/amendments.md
       - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
       - Improve a federated model: guides/model-quality.md
