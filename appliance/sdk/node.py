@@ -211,8 +211,8 @@ class Node:
     Methods that list something return *rows*, which are flat dictionaries that ``pandas.DataFrame`` accepts. Times are
     ``datetime`` objects. Every method raises ``OperatorError`` if it fails.
 
-    ``code``, ``draft``, ``simulate``, ``report``, ``export`` and ``predict`` run the ``p2pfl-node`` command, so it must
-    be installed on this machine. The other methods raise ``NodeGoneError`` if the node does not respond.
+    ``amend``, ``code``, ``draft``, ``simulate``, ``report``, ``export`` and ``predict`` run the ``p2pfl-node`` command,
+    so it must be installed on this machine. The others raise ``NodeGoneError`` if the node does not respond.
 
     Args:
         config: The node's configuration file. The default is ``P2PFL_CONFIG``, or else the installed node's file.
@@ -453,6 +453,28 @@ class Node:
         parsed, initial, bundle = _read_study(study)
         approval.approve_and_start(self._file, parsed, initial, bundle)
         return parsed.name
+
+    def amend(
+        self, study: str, script: Path | str | None = None, arguments: Sequence[object] | None = None, **options: object
+    ) -> None:
+        """Change a study's code, rounds or sites as ``study amend`` does, which approves the change at this site.
+
+        ```python
+        node.amend("scans", "train.py", ["--lr", 0.01], rounds=80, add_site="e")
+        node.amend("scans", withdraw=True)
+        ```
+
+        The study keeps training until its sites have decided. Read the summary that it prints.
+
+        Args:
+            study: The study's name.
+            script: The changed script. Without it, the code stays.
+            arguments: The script's new arguments, which replace all earlier ones.
+            **options: The options of ``study amend``. Pass a list to repeat an option.
+        """
+        paths = [study] if script is None else [study, script]
+        report = run_script_command(self._file, "study amend", paths, {"config": self._file, **options}, arguments)
+        sys.stderr.write(report)
 
     def propose(self, study: Path | str | Mapping[str, Any]) -> str:
         """Like ``start``, but approve nothing, so that no root is needed.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Round
-from appliance.federation.studies.revisions import NO_AMENDMENTS, Amendment, Amendments, Revision, Undo
+from appliance.federation.studies.revisions import NO_AMENDMENTS, Amendment, Revision, Undo
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
 from appliance.protocol.amendment_rules import (
@@ -201,7 +201,7 @@ def _apply(state: StudyState, pending: Amendment, next_round: Round) -> None:
         has_outdated_metrics=state.lineage.tracker.is_outdated,
         references=SiteHistory(reference=history.reference, untrained=history.untrained),
         terms=state.progress.terms,
-        cohort=_release_final_cohort(state),
+        has_released_cohort=_release_final_cohort(state),
     )
 
     revision = Revision(
@@ -213,13 +213,16 @@ def _apply(state: StudyState, pending: Amendment, next_round: Round) -> None:
     _update(state, undo=undo)
 
 
-def _release_final_cohort(state: StudyState) -> tuple[NodeName, ...]:
-    """Let other sites train a finished study's last model, unless its updates were summed before. Return the former."""
+def _release_final_cohort(state: StudyState) -> bool:
+    """Let other sites train a finished study's last model if only its metrics were summed, and return whether so."""
     head = state.lineage.models[-1]
     was_trained_from = head.rolled_back_to is not None or head.digest == head.base
-    if state.lineage.last_entry is head or was_trained_from:
-        return ()
-    return state.cohorts.pop(head.digest, ())
+    if state.lineage.last_entry is head or was_trained_from or head.digest not in state.cohorts:
+        return False
+
+    cohort = state.cohorts.pop(head.digest)
+    _update(state, evaluations={**state.progress.amendments.evaluations, head.digest: cohort})
+    return True
 
 
 def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
@@ -238,7 +241,8 @@ def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
     # Each term belongs to a decision on the previous digest. The number of used variants never decreases.
     used = {site: terms.variants_used for site, terms in state.progress.terms.items() if terms.variants_used}
     terms = {site: ApprovalTerms(variants_used=count) for site, count in used.items()}
-    state.progress = replace(state.progress, amendments=Amendments(revisions=revisions), terms=terms, failures=0)
+    state.progress = replace(state.progress, terms=terms, failures=0)
+    _update(state, pending=None, revisions=revisions, undo=None)
     _set_settings(state, revision)
     for site, approves in sorted(revision.approvals.items()):
         state.record_decision(site, next_round, approves=approves)
@@ -291,8 +295,11 @@ def _undo(state: StudyState, undo: Undo) -> None:
     _update(state, revisions=revisions if len(revisions) > 1 else (), undo=None)
 
     state.lineage = state.lineage.with_outdated_metrics(is_outdated=undo.has_outdated_metrics)
-    if undo.cohort:
-        state.cohorts[state.lineage.models[-1].digest] = undo.cohort
+    if undo.has_released_cohort:
+        head = state.lineage.models[-1]
+        evaluations = dict(state.progress.amendments.evaluations)
+        state.cohorts[head.digest] = evaluations.pop(head.digest)
+        _update(state, evaluations=evaluations)
 
     if undo.finish_reason is not None:
         state.state = "finished"

@@ -365,6 +365,7 @@ class Lineage:
             else:
                 carried_metrics = None
                 last_gap_end = model.version
+            if carried_metrics is None:
                 metrics = thin_metrics(previous.version, self.get_metrics(previous.version))
                 if metrics is not None:
                     other._metrics_before_gaps[previous.version] = metrics
@@ -449,9 +450,8 @@ class Lineage:
 
         if self.head is not None:
             self._track(self.head, model)
-        if self._final_evaluation is not None:  # the tracker has counted an entry that is now dropped
-            self._final_evaluation = None
-            self._needs_saving = True
+        if self._final_evaluation is not None:
+            self._drop_final_evaluation(self._final_evaluation, successor=model)
         if model.is_tally:
             self._final_evaluation = model
         else:
@@ -462,6 +462,13 @@ class Lineage:
             self._rebuild_tracker(self.entries)  # the same state as on a node that restores them from a snapshot
         self._retained_cache = None
         return True
+
+    def _drop_final_evaluation(self, final: GlobalModel, successor: GlobalModel) -> None:
+        """Forget the entry that an extension replaces, but not its metrics if they stay the model's only ones."""
+        if final.judged is not None and successor.judged is None:
+            self._metrics_before_gaps = {**self._metrics_before_gaps, final.version: final.judged}
+        self._final_evaluation = None
+        self._needs_saving = True  # the tracker has counted that entry
 
     def _extends_head(self, model: GlobalModel, *, may_continue: bool) -> bool:
         if self._final_evaluation is not None and not may_continue:

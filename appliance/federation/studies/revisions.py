@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from appliance.common.ids import NodeName, Round, Version
+from appliance.common.ids import Digest, NodeName, Round, Version
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.model_metadata import WallTime
@@ -69,14 +69,14 @@ class Undo(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         finish_reason: why the study had finished; None if it had not.
         has_outdated_metrics: ``BestModelTracker.is_outdated``.
         references: the sites' metrics of the best and the untrained model, without their reports.
-        cohort: the sites of the final evaluation, if the amendment has released them.
+        has_released_cohort: whether the amendment has moved the latest model's cohort to ``Amendments.evaluations``.
     """
 
     finish_reason: str | None
     has_outdated_metrics: bool
     references: SiteHistory
     terms: dict[NodeName, ApprovalTerms]
-    cohort: tuple[NodeName, ...] = ()
+    has_released_cohort: bool = False
 
 
 class Amendments(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -84,10 +84,12 @@ class Amendments(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
     Attributes:
         revisions: all revisions, oldest first, including the current one. Empty unless an amendment has taken effect.
+        evaluations: the sites of each final evaluation after which the study was extended, by the model's digest.
     """
 
     pending: Amendment | None = None
     revisions: tuple[Revision, ...] = ()
+    evaluations: dict[Digest, tuple[NodeName, ...]] = {}
     undo: Undo | None = None
 
 

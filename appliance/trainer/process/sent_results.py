@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import FINAL_EVALUATION, STATISTICS_ROUND
 from appliance.protocol.study import Study
@@ -21,10 +22,15 @@ _KEY_BYTES = 8
 
 
 class SentStatistics(Struct, frozen=True):
-    """What other sites got with a result: the number of training samples, and ``TrainingResult.counts``."""
+    """What other sites got with a result: the number of training samples, and ``TrainingResult.counts``.
+
+    Attributes:
+        is_final: whether the result was a study's final evaluation, which has no update.
+    """
 
     samples: int
     counts: bytes
+    is_final: bool = False
 
 
 class _Record(Struct, frozen=True):
@@ -50,6 +56,8 @@ class SentResults:
         """``rows`` identifies the loaded training set and validation set."""
         self._path = trainer_dir / SENT_RESULTS_DIR / study.first_digest.removeprefix("sha256:")
         self._rows = _key(rows)
+        self._unevaluated_rows = _key(f"{rows} without metrics")
+        """Recorded for an extension's first update, if other rows have evaluated its base model."""
 
     def validate(self, order: WorkOrder) -> SentStatistics | None:
         """Raise OperatorError if the order repeats a round on other rows. Return statistics to send again, if any.
@@ -65,11 +73,15 @@ class SentResults:
         statistics = record.latest if is_latest else None
         if record.rows[key] == self._rows:
             return statistics
+        if record.rows[key] == self._unevaluated_rows and statistics is not None:
+            return statistics
 
         # A study that is stopped in a repeated round evaluates that round's base model, and must be able to end.
-        ends_study = order.kind == FINAL_EVALUATION and not order.study_round
-        if ends_study and statistics is not None:
+        if is_final_evaluation(order) and statistics is not None:
             return statistics
+        # An extension sends this model's first update. Only its metrics would be a second result.
+        if statistics is not None and statistics.is_final:
+            return SentStatistics(samples=statistics.samples, counts=Counts.empty_for(order).encode())
 
         name = order.study.name
         raise OperatorError(
@@ -85,16 +97,20 @@ class SentResults:
     def has_new_rows(self, order: WorkOrder) -> bool:
         """Return whether the study's latest result was computed from other rows."""
         recorded = self._load(order).rows.values()
-        return next(reversed(recorded), self._rows) != self._rows
+        return next(reversed(recorded), self._rows) not in (self._rows, self._unevaluated_rows)
 
     def add(self, order: WorkOrder, statistics: SentStatistics) -> None:
         """Record a result durably. Call this before it leaves the trainer."""
-        rows = self._load(order).rows
+        earlier = self._load(order)
+        rows = earlier.rows
         key = _order_key(order)
-        if key in rows:
+        is_latest = key == next(reversed(rows), None)
+        extends_study = is_latest and earlier.latest is not None and earlier.latest.is_final and not statistics.is_final
+        if key in rows and not extends_study:
             return
 
-        rows[key] = self._rows
+        has_other_rows = rows.get(key, self._rows) != self._rows
+        rows[key] = self._unevaluated_rows if has_other_rows else self._rows
         if len(rows) > MAX_ROUNDS:
             del rows[next(iter(rows))]
 
@@ -106,6 +122,11 @@ class SentResults:
         empty = _Record(started_at=order.started_at)
         record = read_or_default(empty, self._path, _MAGIC, _decoder.decode)
         return record if record.started_at == order.started_at else empty
+
+
+def is_final_evaluation(order: WorkOrder) -> bool:
+    """Return whether an order ends its study. A site that only validates also evaluates in the training rounds."""
+    return order.kind == FINAL_EVALUATION and not order.study_round
 
 
 def _order_key(order: WorkOrder) -> bytes:

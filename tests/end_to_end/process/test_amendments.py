@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 from appliance.common.errors import OperatorError
 from appliance.evidence import check
 from appliance.protocol.settings import Data
+from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.waiting import until
 
@@ -148,7 +149,7 @@ def test_amendment_of_a_comment_gives_the_uninterrupted_model_despite_a_killed_l
         script = start(cluster, "amended", SCRIPT, FIRST_SITES, rounds=6, hold=2)
         until(lambda: 2 in rates(script, "node0"), "the third epoch", within_s=120)
         script.write_text(SCRIPT.replace("# BODY", "# one step"))
-        cluster.run("study", "amend", "amended", script)
+        Node(cluster["node0"].config_path).amend("amended", script)
         assert "+ # one step" in review_and_approve(cluster, "amended", "node1")
 
         leader = cluster.wait_leader()

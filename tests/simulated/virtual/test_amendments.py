@@ -13,7 +13,16 @@ from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import run_at_node, set_approval, start, submit_request
 from tests.simulated.virtual.site_faults import slow_down_training
-from tests.simulated.virtual.table_studies import CONSENSUS, is_finished, prepare_sites, slow_ticks, states, study
+from tests.simulated.virtual.table_studies import (
+    CONSENSUS,
+    ROWS,
+    export_table,
+    is_finished,
+    prepare_sites,
+    slow_ticks,
+    states,
+    study,
+)
 
 THREE = ("node0", "node1", "node2")
 FOUR = (*THREE, "node3")
@@ -172,6 +181,34 @@ async def test_rollback_repeats_no_sum_without_a_removed_site_unless_it_agrees(t
         await set_approval(cluster, "node3", "s", approves=True, allows_repeat=True)
         await cluster.until(lambda: state(cluster).lineage.head.rolled_back_to is None)
         assert state(cluster).lineage.head.updates == 3
+
+
+@on_virtual_time
+async def test_extension_pools_no_second_evaluation_of_its_model_over_other_sites(tmp_path):
+    async with training(tmp_path, on_sites(THREE, 1, "network")) as cluster:
+        await finish(cluster)
+        final = state(cluster).lineage.last_entry
+        await amend(cluster, "node0", "s", last=2, sites=FOUR)
+        await cluster.until(lambda: state(cluster).trained_rounds == 2)
+        await finish(cluster)
+
+        lineage = state(cluster).lineage
+        assert (lineage.head.updates, lineage.head.judged) == (4, None)
+        assert lineage.get_metrics(final.version) == final.judged
+        assert lineage.best[0] == lineage.head
+
+
+@on_virtual_time
+async def test_extension_trains_on_new_rows_without_evaluating_its_model_again(tmp_path):
+    async with training(tmp_path, on_sites(THREE, 1, "network")) as cluster:
+        await finish(cluster)
+        for site in THREE:
+            export_table(cluster, site, ROWS + 100)
+        await amend(cluster, "node0", "s", last=2)
+        await cluster.until(lambda: state(cluster).trained_rounds == 2)
+        assert (state(cluster).lineage.head.updates, state(cluster).lineage.head.judged) == (3, None)
+        await finish(cluster)
+        assert state(cluster).lineage.best[0] == state(cluster).lineage.head
 
 
 @pytest.mark.release
