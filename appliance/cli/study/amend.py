@@ -10,6 +10,7 @@ import click
 from msgspec.structs import replace
 
 from appliance.cli.shared.bundles import python_option
+from appliance.cli.shared.help_layout import Section
 from appliance.cli.shared.options import FILE, config_option, is_given
 from appliance.cli.shared.script_command import ScriptCommand, locate_script, split_words
 from appliance.cli.study.code_options import CodeOptions
@@ -90,6 +91,11 @@ class _Changes:
         ),
         "Return to the settings before the latest amendment": "p2pfl-node study amend scans --withdraw",
     },
+    sections=[
+        Section(title="Rounds and sites", names=["--rounds", "--add-site", "--remove-site"]),
+        Section(title="A script", names=["--reset", "--bundle", "--include", "--exclude"]),
+        Section(title="Its packages", names=["--package", "--requirements", "--python", "--wheels", "--index-url"]),
+    ],
 )
 @config_option
 @click.argument("name")

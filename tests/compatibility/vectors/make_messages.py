@@ -61,6 +61,7 @@ from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, N
 from appliance.protocol.operator_requests import (
     AddMember,
     AdmitMember,
+    AmendStudy,
     CommittedChange,
     EnableBft,
     Finalize,
@@ -69,6 +70,7 @@ from appliance.protocol.operator_requests import (
     RemoveMember,
     Request,
     RollBack,
+    SetAmendment,
     SetApproval,
     SetStudyState,
     SignedRequest,
@@ -91,7 +93,7 @@ from appliance.protocol.secagg_messages import (
 )
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.site_work import LeaderState, SiteWork, StudyWork
-from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study import Amends, InitialModel, Study
 from appliance.protocol.transcript import Question
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
 
@@ -123,6 +125,8 @@ REQUESTS: tuple[Request, ...] = (
     RollBack(6),
     AddMember("node5", "10.0.0.5"),
     RemoveMember("node5"),
+    AmendStudy(Study("loans", amends=Amends(2, DIGEST, DIGEST, ("SGD",))), InitialModel(DIGEST), ("node0", "node1")),
+    SetAmendment("loans", DIGEST, "withdraw"),
     EnableBft(),
     Finalize(),
     AdmitMember("node5", RECORD, replaces=True),

@@ -11,6 +11,7 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.node.handlers.origins import find_new_origins, find_site_origins
 from appliance.node.handlers.overlap_reports import OverlapStore, overlap_notes
 from appliance.protocol.settings import Rounds
+from appliance.protocol.study import Amends
 from appliance.site.work_orders import UNKNOWN_ORIGIN, Assignment, WorkOrder
 from tests.unit.federation.studies.test_provenance import History
 
@@ -41,7 +42,8 @@ def test_origins_cover_the_chain_and_say_where_the_site_trained(log):
     assert origins(log, "c") == {"b": False, "a": True}
     assert origins(log, "c", "newcomer") == {"b": False, "a": False}
     state = log.studies.by_name["a"]
-    state.study = replace(state.study, rounds=Rounds(validation_only=("node0",)))
+    amends = Amends(revision=2, first=state.digest, previous=state.digest)  # so that the study keeps its identity
+    state.study = replace(state.study, rounds=Rounds(validation_only=("node0",)), amends=amends)
     assert origins(log, "c") == {"b": False, "a": False}
 
 
