@@ -96,7 +96,7 @@ class VariantApprover(Handler):
                 yield SetApproval(study=name, digest=state.digest, approves=True, variant_of=original)
 
     def _has_withdrawn(self, original: Original, variant: Study) -> bool:
-        """Return whether this site's approval of a variant has ended. Deleting the original does not end it."""
+        """Return whether a variant's approval has ended here. The original's deletion or amendment does not."""
         try:
             approval = self._read_approval(original.digest)
         except OperatorError:
@@ -109,7 +109,7 @@ class VariantApprover(Handler):
             return True  # the operator has removed its value from the list
 
         state = self._core.studies.by_name.get(original.study)
-        if state is None or state.digest != original.digest:
+        if state is None or state.digest != original.digest or len(state.revisions) > 1:
             return False
         return not state.terms_of(self._core.node).variants
 

@@ -365,6 +365,7 @@ class Assignment:
 
     Attributes:
         is_auxiliary: whether the work is for the trainer's auxiliary process, because the main process is not free.
+        withholds_metrics: whether the node sends no metrics, because an extended study has those of the base model.
         has_begun: whether the code and the data are loaded for this work.
         is_with_trainer: whether the built-in trainer has taken the work, or a program that it has started.
         last_contribution: ``RecordedStudy.last_round`` of a study with ``privacy.epsilon``, or 0 if there is none.
@@ -396,6 +397,7 @@ class Assignment:
     def __init__(self, order: WorkOrder) -> None:
         self.order = order
         self.is_auxiliary = False
+        self.withholds_metrics = False
         self.has_begun = False
         self.is_with_trainer = False
         self.last_contribution: Round = 0

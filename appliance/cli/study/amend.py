@@ -20,9 +20,11 @@ from appliance.cli.study.prepare import index_option, install, wheels_option
 from appliance.cli.study.show import print_topics
 from appliance.cli.study.wait import explain_interrupt, run_on_trainer
 from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import load
+from appliance.consent.approvals import Approvals
 from appliance.drafting.amendment import CodeSource, with_code, with_sites
 from appliance.drafting.draft import Draft
 from appliance.drafting.script_choices import choose_arguments
@@ -140,6 +142,7 @@ def amend(*, file: Path, name: str, withdraw: bool, yes: bool, **values: Any) ->
         _withdraw(api, details)
         return
 
+    _require_consent(details, config.node, Approvals.of_node(file, config.studies))
     amended, draft = _draft(api, details, changes, site)
     _print_changes(api, details, amended, draft)
     if not yes and sys.stdin.isatty():
@@ -155,13 +158,28 @@ def amend(*, file: Path, name: str, withdraw: bool, yes: bool, **values: Any) ->
     _print_proposed(api.study(name), amended)
 
 
+def _require_consent(details: StudyDetails, node: NodeName, approvals: Approvals) -> None:
+    """Raise OperatorError unless this site has approved all that its amendment would inherit, and so approve too."""
+    name = details.view.name
+    pending = details.view.amendment
+    if details.view.proposal:
+        raise OperatorError(f"{name} is a proposal", remedy="propose the changed study again")
+    if pending is not None and pending.by != node:
+        raise OperatorError(
+            f"{pending.by} has proposed another amendment of {name}",
+            remedy=f"decide on it (p2pfl-node study show {name}), or withdraw it with --withdraw",
+        )
+
+    if node not in details.approved_by:
+        raise OperatorError(f"this site has not approved the study {name}, so it can't amend it")
+    approvals.require(details.amended or details.study)  # the node's word counts for nothing
+
+
 def _draft(api: NodeApi, details: StudyDetails, changes: _Changes, site: LocalSite) -> tuple[Study, Draft]:
     """Return the amended settings and their draft. They include the changes of this site's pending amendment."""
     current = details.study
     if error := find_unamendable_error(current):
         raise OperatorError(error)
-    if details.view.proposal:
-        raise OperatorError(f"{current.name} is a proposal", remedy="propose the changed study again")
     if changes.is_about_code and not has_bundled_script(current):
         raise OperatorError(f"the study {current.name} carries no script, so only its rounds and sites can change")
 

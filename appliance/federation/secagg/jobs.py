@@ -127,9 +127,10 @@ class SecAggJobs:
             # it a sum of the other members alone.
             return RandomVector(size=encoder.layout.words, key=self._random(KEY_BYTES))
 
-        with_evaluation = plan.may_sum_evaluations(cohort.members)
+        # The difference from the first sum on this base model would be the exact statistics of the sites that left.
+        is_first_cohort = plan.first_cohort is None or plan.first_cohort == cohort.members
         sites = len(plan.study.training_sites(cohort.members))
-        return encoder.vector(site, reports, ranges, sites, random=self._random, with_evaluation=with_evaluation)
+        return encoder.vector(site, reports, ranges, sites, random=self._random, with_evaluation=is_first_cohort)
 
     def _pending_update(self, plan: RoundPlan) -> OpenedUpdate | Absent:
         opened = self._updates.open(plan.study.name)

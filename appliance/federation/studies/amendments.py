@@ -9,10 +9,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName, Round
+from appliance.common.ids import Digest, NodeName, Round
 from appliance.federation.studies.revisions import NO_AMENDMENTS, Amendment, Revision, Undo
 from appliance.federation.studies.site_metrics import SiteHistory
-from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
+from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, Progress, StudyState
 from appliance.protocol.amendment_rules import (
     changes_code,
     find_change_error,
@@ -74,8 +74,9 @@ def propose(state: StudyState, by: NodeName, at: WallTime, change: AmendStudy) -
     amended = change.study
     sites = amended.privacy.sites or state.approvers(change.members)
     # A site that has left the study is not asked again, but may still approve.
-    refusing = (site for site, approves in state.approvals.items() if not approves)
-    refusals = dict.fromkeys(filter(state.study.includes, refusing), False)
+    refusals = {site: False for site, approves in state.approvals.items() if not approves}
+    if state.progress == Progress():
+        state.progress = Progress()  # a snapshot omits it, and with it any objects that only equal their defaults
 
     pending = Amendment(
         study=amended,
@@ -162,9 +163,17 @@ def find_request_error(state: StudyState, change: SetAmendment, *, has_sum: bool
         return f"the study {name} has no such amendment on which its sites have decided"
     if change.to == "withdraw" and (change.digest != state.digest or not may_withdraw_revision(state)):
         return f"the study {name} has no amendment to withdraw"
+    if change.to == "withdraw" and _has_outrun_previous(state):
+        return f"{name} has trained all rounds of its earlier settings; amend it again, or stop it"
     if has_sum:
         return f"a round of {name} is just ending; try again"
     return ""
+
+
+def _has_outrun_previous(state: StudyState) -> bool:
+    """Return whether the current revision has trained, and the previous one would have no round left."""
+    previous, current = state.revisions[-2:]
+    return state.trained_rounds > current.trained_rounds and not _has_rounds_left(state, previous.study)
 
 
 def may_withdraw_revision(state: StudyState) -> bool:
@@ -201,7 +210,7 @@ def _apply(state: StudyState, pending: Amendment, next_round: Round) -> None:
         has_outdated_metrics=state.lineage.tracker.is_outdated,
         references=SiteHistory(reference=history.reference, untrained=history.untrained),
         terms=state.progress.terms,
-        has_released_cohort=_release_final_cohort(state),
+        cohort=_release_final_cohort(state),
     )
 
     revision = Revision(
@@ -213,16 +222,23 @@ def _apply(state: StudyState, pending: Amendment, next_round: Round) -> None:
     _update(state, undo=undo)
 
 
-def _release_final_cohort(state: StudyState) -> bool:
-    """Let other sites train a finished study's last model if only its metrics were summed, and return whether so."""
+def _release_final_cohort(state: StudyState) -> tuple[NodeName, ...]:
+    """Let other sites train a finished study's last model if only its metrics were summed. Return the former sites.
+
+    They send no metrics of it again: see ``StudyState.has_final_evaluation``.
+    """
     head = state.lineage.models[-1]
     was_trained_from = head.rolled_back_to is not None or head.digest == head.base
-    if state.lineage.last_entry is head or was_trained_from or head.digest not in state.cohorts:
-        return False
+    if _find_evaluated_head(state) is None or was_trained_from:
+        return ()
+    return state.cohorts.pop(head.digest, ())
 
-    cohort = state.cohorts.pop(head.digest)
-    _update(state, evaluations={**state.progress.amendments.evaluations, head.digest: cohort})
-    return True
+
+def _find_evaluated_head(state: StudyState) -> Digest | None:
+    entry = state.lineage.last_entry
+    if entry is None or not entry.is_tally or not entry.updates:
+        return None
+    return entry.digest
 
 
 def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
@@ -234,13 +250,15 @@ def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
         first_round=next_round,
         base_version=state.lineage.models[-1].version,
         trained_rounds=state.trained_rounds,
+        evaluated_base=_find_evaluated_head(state),
         outdates_metrics=False,
     )
     revisions = (*earlier, replace(current, approvals=dict(state.approvals)), revision)
 
-    # Each term belongs to a decision on the previous digest. The number of used variants never decreases.
+    # An approval's terms belong to the previous digest. The number of used variants never decreases.
     used = {site: terms.variants_used for site, terms in state.progress.terms.items() if terms.variants_used}
     terms = {site: ApprovalTerms(variants_used=count) for site, count in used.items()}
+    terms.update(_terms_of_refusals(state, revision))
     state.progress = replace(state.progress, terms=terms, failures=0)
     _update(state, pending=None, revisions=revisions, undo=None)
     _set_settings(state, revision)
@@ -250,6 +268,15 @@ def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
     _outdate_metrics(state, previous)
     if state.state == "finished" or _has_paused_itself(state):
         _reopen(state)
+
+
+def _terms_of_refusals(state: StudyState, following: Revision) -> dict[NodeName, ApprovalTerms]:
+    """Return the terms of the sites that have left the study, and stay away in the following revision."""
+    kept = {}
+    for site, terms in state.progress.terms.items():
+        if state.approvals.get(site) is False and following.approvals.get(site) is False:
+            kept[site] = terms
+    return kept
 
 
 def _set_settings(state: StudyState, revision: Revision) -> None:
@@ -284,6 +311,7 @@ def _approvers(revision: Revision) -> set[NodeName]:
 def _undo(state: StudyState, undo: Undo) -> None:
     """Return to the state before an amendment under which the study has committed nothing."""
     revisions = state.revisions[:-1]
+    refusal_terms = _terms_of_refusals(state, revisions[-1])
     _set_settings(state, revisions[-1])
 
     references = undo.references
@@ -291,15 +319,12 @@ def _undo(state: StudyState, undo: Undo) -> None:
         history = replace(state.progress.sites, reference=references.reference, untrained=references.untrained)
         state.progress = replace(state.progress, sites=history)
     terms = {site: terms for site, terms in undo.terms.items() if state.approvals.get(site)}
-    state.progress = replace(state.progress, terms=terms)
+    state.progress = replace(state.progress, terms=terms | refusal_terms)
     _update(state, revisions=revisions if len(revisions) > 1 else (), undo=None)
 
     state.lineage = state.lineage.with_outdated_metrics(is_outdated=undo.has_outdated_metrics)
-    if undo.has_released_cohort:
-        head = state.lineage.models[-1]
-        evaluations = dict(state.progress.amendments.evaluations)
-        state.cohorts[head.digest] = evaluations.pop(head.digest)
-        _update(state, evaluations=evaluations)
+    if undo.cohort:
+        state.cohorts[state.lineage.models[-1].digest] = undo.cohort
 
     if undo.finish_reason is not None:
         state.state = "finished"

@@ -45,6 +45,7 @@ class Revision(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         first_round: the lowest round, counted across all studies, that an entry with these settings can have.
         base_version: the study's latest version when the settings took effect.
         trained_rounds: the study's number of training rounds before that.
+        evaluated_base: the digest of ``base_version``, if the sites had sent their final evaluation of it.
         approvals: the decisions with which a withdrawal would return to these settings. They include later refusals.
         is_withdrawal: whether these are earlier settings, to which the study has returned.
         outdates_metrics: whether the earlier pooled metrics are of other code or of other sites.
@@ -57,6 +58,7 @@ class Revision(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     first_round: Round = 0
     base_version: Version = 0
     trained_rounds: int = 0
+    evaluated_base: Digest | None = None
     approvals: dict[NodeName, bool] = {}
     is_withdrawal: bool = False
     outdates_metrics: bool = False
@@ -69,14 +71,14 @@ class Undo(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         finish_reason: why the study had finished; None if it had not.
         has_outdated_metrics: ``BestModelTracker.is_outdated``.
         references: the sites' metrics of the best and the untrained model, without their reports.
-        has_released_cohort: whether the amendment has moved the latest model's cohort to ``Amendments.evaluations``.
+        cohort: the sites of the final evaluation, if the amendment has released them.
     """
 
     finish_reason: str | None
     has_outdated_metrics: bool
     references: SiteHistory
     terms: dict[NodeName, ApprovalTerms]
-    has_released_cohort: bool = False
+    cohort: tuple[NodeName, ...] = ()
 
 
 class Amendments(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -84,12 +86,10 @@ class Amendments(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
 
     Attributes:
         revisions: all revisions, oldest first, including the current one. Empty unless an amendment has taken effect.
-        evaluations: the sites of each final evaluation after which the study was extended, by the model's digest.
     """
 
     pending: Amendment | None = None
     revisions: tuple[Revision, ...] = ()
-    evaluations: dict[Digest, tuple[NodeName, ...]] = {}
     undo: Undo | None = None
 
 

@@ -63,7 +63,6 @@ def plan_round(state: StudyState, round_: Round, committed_sum: MaskedSum | None
         refused=refused,
         known_metrics=known_metrics,
         first_cohort=first_cohort,
-        final_cohort=None if head is None else state.progress.amendments.evaluations.get(head.digest),
         vote=vote,
         recent_reports=state.progress.sites.recent,
         untrained_versions=state.untrained_versions,

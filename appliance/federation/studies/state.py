@@ -212,6 +212,10 @@ class StudyState:
         entry = self.lineage.last_entry
         return entry is not None and entry.round < self.revisions[-1].first_round
 
+    def has_final_evaluation(self, model: Digest) -> bool:
+        """Return whether the sites evaluated a model as the study's last one, before the study was extended."""
+        return any(revision.evaluated_base == model for revision in self.progress.amendments.revisions)
+
     def forget_undo(self) -> None:
         """Record that the study has advanced, so that a withdrawal can no longer restore its earlier state."""
         if self.progress.amendments.undo is not None:

@@ -190,6 +190,12 @@ def test_failed_script_is_corrected_from_a_released_traceback_and_a_late_site_jo
         script.write_text(SCRIPT)
         arguments = [script.parent.parent, "--epochs", 5, "--lr", 0.01]
         cluster.run("study", "amend", "scans", script, "--add-site", "node4", "--rounds", 5, "--", *arguments)
+        until(lambda: cluster.view("scans", "node1").amendment, "the amendment")
+        approved = cluster["node1"].config_path.parent / "approved"
+        approvals = set(approved.iterdir())
+        assert cluster.invoke("study", "amend", "scans", "--rounds", 6, node="node1").returncode != 0
+        assert set(approved.iterdir()) == approvals
+
         for site in sites[1:]:
             review_and_approve(cluster, "scans", site)
         assert cluster.view("scans").revision == 1

@@ -79,11 +79,9 @@ async def test_extended_study_with_other_sites_is_one_run(tmp_path, metrics):
     assert view.data.amended_at == {3: 2}
     assert "Revision 2" in compare_versions(view, [lineage[2], lineage[-1]])
     assert not view.data.validation_changes
-    if metrics == "pooled":
-        assert "revision 2" in view.data.selection_warning
-        assert view.data.selection_warning in summary.notes
-    else:
-        assert not view.data.selection_warning, "the remaining sites' vote compares the models"
+    assert "revision 2" in view.data.selection_warning
+    assert view.data.selection_warning in summary.notes
+    if metrics == "shared":
         assert sum(result.share for result in view.site_results.values()) == pytest.approx(1)
         assert view.site_results["node0"].metrics is None
 

@@ -184,8 +184,9 @@ async def test_rollback_repeats_no_sum_without_a_removed_site_unless_it_agrees(t
 
 
 @on_virtual_time
-async def test_extension_pools_no_second_evaluation_of_its_model_over_other_sites(tmp_path):
-    async with training(tmp_path, on_sites(THREE, 1, "network")) as cluster:
+async def test_extension_sends_no_second_evaluation_of_its_model(tmp_path):
+    settings = study("s", "network", 1, privacy=Privacy(sites=THREE, site_metrics="shared"))
+    async with training(tmp_path, settings) as cluster:
         await finish(cluster)
         final = state(cluster).lineage.last_entry
         await amend(cluster, "node0", "s", last=2, sites=FOUR)
@@ -196,6 +197,7 @@ async def test_extension_pools_no_second_evaluation_of_its_model_over_other_site
         assert (lineage.head.updates, lineage.head.judged) == (4, None)
         assert lineage.get_metrics(final.version) == final.judged
         assert lineage.best[0] == lineage.head
+        assert state(cluster).progress.sites.reports[final.version]["node3"].metrics is None
 
 
 @on_virtual_time

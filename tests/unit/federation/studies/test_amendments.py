@@ -220,6 +220,25 @@ def test_best_model_is_chosen_only_among_metrics_of_the_same_code(changes, best)
     assert run.state.lineage.best[0].version == best
 
 
+def test_site_that_has_left_keeps_its_refusal_and_its_terms_when_it_is_removed_and_added():
+    run = Run()
+    run.submit("d", SetApproval("s", STUDY.digest, False, allows_repeat=True))
+    for sites in (SITES[:3], SITES):
+        run.amend(approving="bc", privacy=Privacy(sites=sites))
+        run.train(1.0)
+        assert run.state.study.privacy.sites == sites
+        assert (run.state.approvals["d"], run.state.terms_of("d").allows_repeat) == (False, True)
+
+
+def test_extension_cannot_be_withdrawn_once_it_has_trained():
+    run = Run(replace(STUDY, rounds=replace(STUDY.rounds, last=1)))
+    run.train(3.0, 2.0)
+    amended = run.amend(rounds=STUDY.rounds)
+    assert run.state.has_final_evaluation(run.state.lineage.head.digest)
+    run.train(None)
+    assert run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+
+
 def test_study_that_stopped_early_gets_its_patience_again():
     run = Run(replace(STUDY, rounds=replace(STUDY.rounds, patience=2)))
     run.train(9.0, 1.0, 2.0, 3.0, 4.0)
