@@ -4,7 +4,7 @@ Each state records the objects as its script had built them. What this script bu
 value, as in a three-way merge, and everything else is restored exactly.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -13,6 +13,14 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.amended_optimizers import find_optimizer_misfit, has_other_schedule, merge_groups
+from appliance.site.pytorch.amended_schedules import (
+    Course,
+    PreviousSchedule,
+    ScheduleReplay,
+    UnknownRateError,
+    has_other_function,
+    has_same_layout,
+)
 from appliance.site.pytorch.built_state import Built, copy_state, is_same, merge_state, state_of
 from appliance.site.pytorch.kept_matching import LOCAL_NAME, KeptNames, match_objects
 from appliance.site.pytorch.kept_state import NAMED_KEY, KeptObjects, load_state, set_random_state
@@ -22,7 +30,6 @@ from appliance.site.pytorch.lr_schedulers import (
     is_steppable,
     optimizer_of,
     read_position,
-    step_together,
     unwrap,
 )
 from appliance.site.pytorch.notices import Notices, format_names
@@ -184,7 +191,7 @@ class AmendedState:
             load_state(self._objects[index], {**state, "param_groups": groups})
 
         if restarts_rate:
-            self._step_from_start(steppable)
+            self._step_from_start(optimizer, index, schedulers)
         else:
             for each in steppable:
                 load_state(self._objects[each], self._sources[each].state)
@@ -200,8 +207,7 @@ class AmendedState:
         has_new_scheduler = old["schedulers"] != new["schedulers"] or not self._sources.keys() >= set(schedulers)
         has_new_values = bool(steppable) and (has_other_schedule(old, new) or any(map(self._has_changed, steppable)))
         if not has_new_scheduler and not has_new_values:
-            # A state lacks the function of a LambdaLR, which may have changed. The same one gives the same rate.
-            return not others and any(_has_function(self._built[each]["values"]) for each in steppable)
+            return False
 
         for each in others:
             self._add_misfit(each, "the rest of its optimizer's schedule has changed, which undoes its own changes")
@@ -211,24 +217,58 @@ class AmendedState:
         source = self._sources.get(index)
         if source is None or source.built is None:
             return True
-        return not is_same(source.built["values"], self._built[index]["values"])
+        if not is_same(source.built["values"], self._built[index]["values"]):
+            return True
+        return has_other_function(unwrap(self._objects[index]), source.state)
 
-    def _step_from_start(self, schedulers: Sequence[int]) -> None:
+    def _step_from_start(self, optimizer: Any, optimizer_index: int | None, schedulers: Sequence[int]) -> None:
         """Step one optimizer's schedulers to their kept positions. ``SchedulerPositions`` moves those without one."""
-        counts = []
+        courses = {}
         for index in schedulers:
+            if not is_steppable(self._objects[index]):
+                continue
             built = self._built[index]["values"]
             load_state(self._objects[index], copy_state(built))
             if index not in self._sources:
                 continue
 
-            position = read_position(self._sources[index].state) or 0
-            end = getattr(unwrap(self._objects[index]), "total_steps", position)
+            scheduler = unwrap(self._objects[index])
+            kept = self._sources[index].state
+            position = read_position(kept) or 0
+            end = getattr(scheduler, "total_steps", position)
             if position > end:
                 self._drop(index, f"it has taken {position} steps, and its schedule now ends after {end}")
             else:
-                counts.append((self._objects[index], position - (read_position(built) or 0)))
-        step_together(counts)
+                courses[index] = Course(scheduler=scheduler, built=built, kept=kept)
+        if not courses:
+            return
+
+        previous = None
+        if optimizer_index is not None and len(courses) == len(schedulers):
+            previous = self._find_previous_schedule(optimizer_index, schedulers)
+        try:
+            ScheduleReplay(optimizer, list(courses.values())).run(previous)
+        except UnknownRateError as error:
+            for index in courses:
+                self._drop(index, str(error))
+
+    def _find_previous_schedule(self, index: int, schedulers: Sequence[int]) -> PreviousSchedule | None:
+        """Return the schedule of an optimizer's kept state, if this script's schedulers can replay it."""
+        source = self._sources.get(index)
+        if source is None or source.built is None or source.built["schedulers"] != self._built[index]["schedulers"]:
+            return None
+
+        states = []
+        for each in schedulers:
+            old = self._sources[each].built
+            if old is None or not has_same_layout(old["values"], self._built[each]["values"]):
+                return None
+            states.append(old["values"])
+        return PreviousSchedule(
+            built_groups=source.built["values"]["param_groups"],
+            kept_groups=source.state["param_groups"],
+            built_states=states,
+        )
 
     def _continue_named(self, *, has_new_workspace: bool) -> None:
         named = self._kept.named
@@ -282,10 +322,6 @@ class AmendedState:
 def _find_optimizer(kept: Any) -> Any:
     """Return the optimizer that an object is or schedules; None for any other object."""
     return unwrap(kept) if is_optimizer(kept) else optimizer_of(kept)
-
-
-def _has_function(state: Mapping[str, Any]) -> bool:
-    return "lr_lambdas" in state or any(map(_has_function, state.get("_schedulers", ())))
 
 
 def _tensors_of(kept: Any) -> list[Tensor]:

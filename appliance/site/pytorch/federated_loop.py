@@ -446,6 +446,16 @@ class FederatedLoop:
                 f"{self._schedule.noun}, or raise rounds.max_training_s if this site was late",
             )
 
+    def _report_guessed_positions(self, round_: Round) -> None:
+        if self._positions.is_guessed:
+            self._notices.add(
+                "schedule-behind",
+                f"in round {round_.number}, this site had to guess how its schedulers stepped in earlier rounds, "
+                "because one of them pauses or shares its optimizer, so its learning rate may be far from the "
+                f"schedule's. Step one scheduler in every {self._schedule.noun}, such as a SequentialLR, or compute "
+                f"the learning rate from the loop's {self._schedule.noun}",
+            )
+
     def _step_schedulers(self, round_: Round, saved_round: int, trained_rounds: int) -> None:
         self._positions.catch_up(
             [record["values"] for record in self._built.records],
@@ -533,6 +543,7 @@ class FederatedLoop:
             if self._ranks.rank == 0:
                 print_line(f"Round {round_.number} has shown how often the scheduler steps, and is trained again.")
             return True
+        self._report_guessed_positions(round_)
         self._state_checks.require_undone_buffers_trained()
         if self._own_buffers and self._work is not None:
             trained = self._module.copy_statistics()

@@ -84,6 +84,8 @@ class SchedulerPositions:
 
     Attributes:
         untrained: the indexes of the schedulers that no round has trained yet.
+        is_guessed: whether the latest round has skipped steps of a scheduler that may not step evenly. That is one
+            that has stood still, such as a finished warm-up, or one that may take turns with another.
     """
 
     def __init__(self, keep: Sequence[Any], expected_paces: Mapping[int, float]) -> None:
@@ -94,7 +96,10 @@ class SchedulerPositions:
         self._measured_paces: dict[int, float] = {}
         self._assumed: dict[int, tuple[int, int]] = {}
         """For each scheduler whose pace this round assumes: the steps that it was given, and its position then."""
+        self._moved: dict[int, int] = {}
+        """The position at this round's start of each scheduler whose state lacked earlier rounds."""
         self._done = 0
+        self.is_guessed = False
 
     def state_dict(self) -> dict[str, list[int]]:
         return {"untrained": sorted(self.untrained)}
@@ -110,23 +115,33 @@ class SchedulerPositions:
             trained, done: the loop's epochs or steps until the end of the state's round, and until this round.
         """
         self._assumed = {}
+        self._moved = {}
         self._done = done
+        self.is_guessed = False
         counts = []
         for index, scheduler in self._schedulers.items():
             position = self._position(index)
             progress = position - (read_position(built[index]) or 0)
             if index in self.untrained and not progress:
+                skipped = done
                 count = round(self._assume_pace(index) * done)
                 if done and index not in self._measured_paces:
                     self._assumed[index] = count, position + count
             else:
-                count = round(progress * (done - trained) / max(trained, 1))
+                skipped = done - trained
+                count = round(progress * skipped / max(trained, 1))
+                self.is_guessed |= skipped > 0 and not progress
+            if skipped > 0:
+                self._moved[index] = position + count
+                self.is_guessed |= self._shares_optimizer(scheduler)
             counts.append((scheduler, count))
         step_together(counts)
 
     def finish_round(self, length: int) -> bool:
         """Note a round of ``length`` epochs or steps. Return whether its schedulers had the right positions."""
         self.untrained = set()
+        self.is_guessed |= any(self._position(index) == start for index, start in self._moved.items())
+
         is_right = True
         for index, (count, position) in self._assumed.items():
             pace = (self._position(index) - position) / length
@@ -134,6 +149,10 @@ class SchedulerPositions:
             if round(pace * self._done) != count:
                 is_right = False
         return is_right
+
+    def _shares_optimizer(self, scheduler: Any) -> bool:
+        optimizer = optimizer_of(scheduler)
+        return sum(optimizer_of(each) is optimizer for each in self._schedulers.values()) > 1
 
     def _assume_pace(self, index: int) -> float:
         if index in self._measured_paces:

@@ -79,6 +79,35 @@ def script(study=None, *, lr=0.1, kind=Adam, schedule="cosine", per_batch=False,
     return run
 
 
+def warm_up_script(study=None, *, then, lr=0.1, milestone=1, warm_up=2, epochs=4):
+    """Step a warm-up only in the first epoch, and ``then`` change the rate in another way. Return the rates."""
+    model = nn.Linear(2, 1)
+    optimizer = SGD(model.parameters(), lr=lr)
+    main = None
+    if then == "cosine":
+        main = lr_scheduler.CosineAnnealingLR(optimizer, epochs, eta_min=0.001)
+        first = lr_scheduler.LinearLR(optimizer, 0.01, total_iters=1)
+    else:
+        if then == "milestone":
+            main = lr_scheduler.MultiStepLR(optimizer, [milestone])
+        first = lr_scheduler.LambdaLR(optimizer, lambda epoch: min(1, (epoch + 1) / warm_up))
+
+    rates = {}
+    arguments = study.arguments if study else {}
+    for epoch in federate(model, None, train_samples=20, epochs=epochs, keep=[optimizer, main, first], **arguments):
+        rates[epoch] = optimizer.param_groups[0]["lr"]
+        optimizer.zero_grad()
+        model(torch.ones(2)).square().backward()
+        optimizer.step()
+        if epoch == 0:
+            first.step()
+        elif main is not None:
+            main.step()
+        elif epoch == 1:
+            optimizer.param_groups[0]["lr"] *= {"lower": 0.1, "raise": 2}[then]
+    return rates
+
+
 def count_steps(run):
     return int(run.optimizer.state[run.model[0].weight]["step"]) // BATCHES
 
@@ -129,6 +158,53 @@ def test_changed_rate_or_length_takes_effect_at_the_kept_position(study, schedul
     run = train(study, 3, 4, schedule=schedule, **change)
     assert run.rates == {2: expected[2], 3: expected[3]}
     assert count_steps(run) == 4
+
+
+@pytest.mark.parametrize(
+    ("then", "change"),
+    [
+        ("milestone", {}),
+        ("lower", {}),
+        ("raise", {}),
+        ("milestone", {"lr": 0.01}),
+        ("lower", {"lr": 0.01}),
+        ("cosine", {"lr": 0.01}),
+        ("milestone", {"milestone": 3}),
+        ("lower", {"warm_up": 4}),
+        ("cosine", {"epochs": 6}),
+    ],
+)
+def test_rate_after_a_separate_warm_up_is_that_of_the_amended_script(study, then, change):
+    expected = warm_up_script(then=then, **change)
+    with study.training(1, 2, 3):
+        warm_up_script(study, then=then)
+    study.amend(last=change.get("epochs"))
+    with study.training(4):
+        assert warm_up_script(study, then=then, **change) == {3: pytest.approx(expected[3])}
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "reset"),
+    [
+        ({"then": "milestone"}, {"warm_up": 4}, ("MultiStepLR", "LambdaLR")),
+        ({"then": "raise"}, {"lr": 0.01}, ("LambdaLR",)),
+        ({"then": "milestone", "milestone": 3}, {"milestone": 1}, ("MultiStepLR", "LambdaLR")),
+    ],
+)
+def test_trial_asks_for_a_reset_if_the_state_does_not_determine_the_rate(study, notices, before, change, reset):
+    with study.training(1, 2, 3):
+        warm_up_script(study, **before)
+    study.amend()
+    with study.trying(), pytest.raises(OperatorError):
+        warm_up_script(study, **before | change)
+    assert study.failure.kind == STATE_MISFIT
+    assert all(f"--reset {name}" in str(study.failure) for name in reset)
+
+    study.study = study.first
+    study.amend(reset=reset)
+    with study.training(4):
+        warm_up_script(study, **before | change)
+    assert "schedule-behind" in notices
 
 
 def test_rate_that_a_plateau_has_lowered_stays_lowered(tmp_path, study):
@@ -302,4 +378,18 @@ def test_late_site_has_the_rate_of_the_others(tmp_path, notices, rounds, setting
     with OneSiteStudy(tmp_path, rounds).running() as late:
         rates = script(late, keep="os", **settings).rates
     assert rates == {number: expected[number] for number in rates}
+    assert "schedule-behind" not in notices
+
+
+@pytest.mark.parametrize("rounds", [[3, 4], [1, 4]])
+@pytest.mark.parametrize("then", ["cosine", "lower"])
+def test_late_site_says_that_it_has_guessed_the_steps_of_a_separate_warm_up(tmp_path, notices, rounds, then):
+    with OneSiteStudy(tmp_path, rounds).running() as late:
+        warm_up_script(late, then=then)
+    assert "schedule-behind" in notices
+
+
+def test_site_that_has_missed_nothing_gets_no_notice_for_a_separate_warm_up(tmp_path, notices):
+    with OneSiteStudy(tmp_path, [1, 2, 3, 4]).running() as study:
+        warm_up_script(study, then="cosine")
     assert "schedule-behind" not in notices
