@@ -10,7 +10,8 @@ from appliance.common.shell import Word, format_command
 
 PYTHON_REMEDY = "install the package, or name an interpreter that has it with --python"
 UNLISTED_PACKAGE_REMEDY = (
-    "if the study does not list the package, its author must add it with study new NAME --from FILE --package PACKAGE"
+    "if the study does not list the package, its author must add it with --package PACKAGE, in study amend NAME or "
+    "study new NAME --from FILE"
 )
 
 # The kinds that have no class of their own.

@@ -135,8 +135,8 @@ def _describe_unknown(imports: Sequence[Import], installed: Installed, listed: s
         if unmatched := listed - provided - {normalize_name(found.top_level) for found in imports}:
             text += f"Ignore this if they come with {', '.join(sorted(unmatched)[:5])}, or another listed package. "
         yield (
-            f"{text}So that sites can install them, repeat this command with --force and --package NAME==VERSION, "
-            "--requirements FILE, or --python and the interpreter in which the code runs."
+            f"{text}So that sites can install them, repeat this command (study new needs --force) with "
+            "--package NAME==VERSION, --requirements FILE, or --python and the interpreter in which the code runs."
         )
     if local:
         yield (

@@ -7,8 +7,10 @@ import click
 
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.help_layout import Command
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_option, is_given, with_config
 from appliance.cli.shared.progress import show_progress
+from appliance.cli.study.code import review_code
 from appliance.cli.study.site_review import review_budget
 from appliance.cli.study.wait import run_on_trainer
 from appliance.common.absence_reasons import format_names
@@ -16,8 +18,11 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
 from appliance.common.wrapping import format_warning, wrap
-from appliance.config.config import load
+from appliance.config.config import Config, load
+from appliance.jobs.local_site import LocalSite
 from appliance.protocol.approval_terms import MAX_NOTE_CHARS, MAX_VARIANTS, ApprovalTerms
+from appliance.protocol.study import Study
+from appliance.readiness.review_job import ReviewJob
 from appliance.sdk import approval
 from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
@@ -117,7 +122,9 @@ def approve(
     if warning := review_budget(details, file, config):  # the last approval starts the study before any dry run
         click.echo(format_warning(warning), err=True)
 
-    if find_decision_subject(details, config.node, digest).is_amendment:
+    subject = find_decision_subject(details, config.node, digest)
+    if subject.is_amendment:
+        _warn_of_missing(subject.study, LocalSite(file=file, config=config), config)
         submit()
         click.echo(wrap(escape_invisible(f"Approved the amendment. {_describe_amendment(api.study(name).view)}")))
         return
@@ -150,6 +157,19 @@ def _describe_next(view: StudyView) -> str:
     if view.phrase == "next":
         return "It is the next study to run."
     return f"It {view.text.removesuffix('.')}."
+
+
+def _warn_of_missing(amended: Study, site: LocalSite, config: Config) -> None:
+    """Say what this site lacks for an amendment. The trainer would try it only once it has taken effect."""
+    job = ReviewJob(config=config, study=amended, bundle=review_code(amended, config).bundle)
+    try:
+        found = run_job(job, site)
+    except OperatorError as error:
+        click.echo(format_warning(f"it is unknown whether this site can run the amendment: {error}"), err=True)
+        return
+
+    if missing := [*found.problems, *found.doubtful_packages]:
+        click.echo(format_warning(escape_invisible(f"this site lacks: {'; '.join(missing)}")), err=True)
 
 
 def _describe_amendment(view: StudyView) -> str:

@@ -250,6 +250,7 @@ def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
         first_round=next_round,
         base_version=state.lineage.models[-1].version,
         trained_rounds=state.trained_rounds,
+        retained=_find_retained(state),
         evaluated_base=_find_evaluated_head(state),
         outdates_metrics=False,
     )
@@ -268,6 +269,12 @@ def _begin(state: StudyState, revision: Revision, next_round: Round) -> None:
     _outdate_metrics(state, previous)
     if state.state == "finished" or _has_paused_itself(state):
         _reopen(state)
+
+
+def _find_retained(state: StudyState) -> tuple[Digest, ...]:
+    head = state.lineage.models[-1]
+    best = state.lineage.tracker.best
+    return (head.digest,) if best is None else (head.digest, best.digest)
 
 
 def _terms_of_refusals(state: StudyState, following: Revision) -> dict[NodeName, ApprovalTerms]:

@@ -70,7 +70,7 @@ class StudyIndex:
         def collect() -> frozenset[Digest]:
             digests: set[Digest] = set()
             for state in self._begun:
-                digests |= state.lineage.retained_models(policy)
+                digests |= state.retained_models(policy)
             return frozenset(digests)
 
         return self._finished_models.get(collect, inputs=(policy,))

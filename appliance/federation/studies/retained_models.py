@@ -16,7 +16,7 @@ def retained_models(studies: Studies, policy: Models) -> frozenset[Digest]:
         if state.lineage.head is None:
             digests.add(state.initial.digest)
         else:
-            digests |= state.lineage.retained_models(policy)
+            digests |= state.retained_models(policy)
     return frozenset(digests)
 
 
@@ -28,18 +28,19 @@ def waiting_initial_models(studies: Studies) -> tuple[Digest, ...]:
 def ranked_models(studies: Studies, policy: Models, *, with_finished: bool = True) -> list[Digest]:
     """Return the digests of the models to retain: initial models, each study's best and newest, then the rest."""
     states = list(studies.by_name.values()) if with_finished else studies.unfinished()
-    lineages = [state.lineage for state in reversed(states) if state.lineage.head is not None]
+    begun = [state for state in reversed(states) if state.lineage.head is not None]
 
     digests = list(waiting_initial_models(studies))
-    for lineage in lineages:
+    for state in begun:
+        lineage = state.lineage
         if lineage.best is not None:
             best, _ = lineage.best
             digests.append(best.digest)
         newest = lineage.models[-1]
         digests.append(newest.digest)
 
-    for lineage in lineages:
-        retained = lineage.retained_models(policy)
+    for state in begun:
+        retained = state.retained_models(policy)
         digests.extend(sorted(retained))
     return list(dict.fromkeys(digests))  # without duplicates
 

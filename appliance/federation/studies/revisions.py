@@ -45,6 +45,7 @@ class Revision(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         first_round: the lowest round, counted across all studies, that an entry with these settings can have.
         base_version: the study's latest version when the settings took effect.
         trained_rounds: the study's number of training rounds before that.
+        retained: the digests of that version, and of the best model at that time.
         evaluated_base: the digest of ``base_version``, if the sites had sent their final evaluation of it.
         approvals: the decisions with which a withdrawal would return to these settings. They include later refusals.
         is_withdrawal: whether these are earlier settings, to which the study has returned.
@@ -58,6 +59,7 @@ class Revision(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     first_round: Round = 0
     base_version: Version = 0
     trained_rounds: int = 0
+    retained: tuple[Digest, ...] = ()
     evaluated_base: Digest | None = None
     approvals: dict[NodeName, bool] = {}
     is_withdrawal: bool = False

@@ -33,6 +33,7 @@ from appliance.protocol.model_metadata import (
     RoundKind,
     WallTime,
 )
+from appliance.protocol.settings import Models
 from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_compression_error
@@ -211,6 +212,11 @@ class StudyState:
         """Whether an amendment has taken effect since the study's latest entry."""
         entry = self.lineage.last_entry
         return entry is not None and entry.round < self.revisions[-1].first_round
+
+    def retained_models(self, policy: Models) -> frozenset[Digest]:
+        """Return the digests of the committed models to retain, including those from before the latest amendment."""
+        recent = self.progress.amendments.revisions[-2:]  # the last one may be a withdrawal
+        return self.lineage.retained_models(policy).union(*(revision.retained for revision in recent))
 
     def has_final_evaluation(self, model: Digest) -> bool:
         """Return whether the sites evaluated a model as the study's last one, before the study was extended."""

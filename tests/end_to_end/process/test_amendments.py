@@ -106,7 +106,8 @@ def review_and_approve(cluster, name, site, *, prepares=False):
     assert subject.digest.startswith(f"sha256:{digest}")
     if prepares:
         cluster.run("study", "prepare", name, "--digest", digest, node=site)
-    cluster.run("study", "approve", name, "--digest", digest, node=site)
+    approval = cluster.run("study", "approve", name, "--digest", digest, node=site)
+    assert "lacks" not in approval
     return review
 
 

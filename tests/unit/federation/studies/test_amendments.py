@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
 from appliance.federation.studies.ancestry import may_have_trained
+from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.snapshot import StudySnapshot
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.amendment_rules import find_change_error
@@ -19,7 +20,7 @@ from appliance.protocol.operator_requests import (
     SetStudyState,
     StartStudy,
 )
-from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Aggregation, Models, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Amends, InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
@@ -237,6 +238,18 @@ def test_extension_cannot_be_withdrawn_once_it_has_trained():
     assert run.state.has_final_evaluation(run.state.lineage.head.digest)
     run.train(None)
     assert run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+
+
+def test_models_from_before_an_amendment_outlast_the_retention_policy_and_its_withdrawal():
+    run = Run()
+    run.train(9.0, 1.0, 2.0)
+    amended = run.amend(rounds=replace(STUDY.rounds, last=20))
+    run.train(3.0)
+    earlier = {run.state.lineage.head.digest, run.state.lineage.best[0].digest}
+    run.train(0.5, 0.4, 0.3)
+    assert not run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+    assert len(earlier) == 2
+    assert earlier <= retained_models(run.studies, Models(keep=2, hourly=0, daily=0))
 
 
 def test_study_that_stopped_early_gets_its_patience_again():
