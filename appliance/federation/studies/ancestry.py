@@ -3,13 +3,13 @@
 From protocol 4, the results enter the replicated state when a study starts, so other rules need a new protocol.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import pairwise, takewhile
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName, Version
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import Ancestor, Ancestry, StudyState
 from appliance.protocol.model_metadata import GlobalModel
@@ -84,12 +84,12 @@ def as_ancestor(state: StudyState) -> Ancestor:
     )
 
 
-def may_have_trained(state: StudyState, site: NodeName) -> bool:
-    """Return False if the replicated state shows that a site's data has not entered a study's models."""
+def may_have_trained(state: StudyState, site: NodeName, *, ignored: Container[Version] = ()) -> bool:
+    """Return False if the replicated state shows that a site's data has entered no version but the ``ignored`` ones."""
     studies = [revision.study for revision in state.revisions]
     if state.study.is_evaluation_only or not any(each.includes(site) and each.trains_at(site) for each in studies):
         return False
-    return _may_have_contributed(state, site, state.lineage.models)
+    return _may_have_contributed(state, site, state.lineage.models, ignored)
 
 
 def may_have_selected(state: StudyState, site: NodeName) -> bool:
@@ -120,7 +120,9 @@ def _compares_pooled_metrics(entry: GlobalModel, lineage: Lineage) -> bool:
     return entry.is_better is UNSET and lineage.is_trained(entry.base or "")
 
 
-def _may_have_contributed(state: StudyState, site: NodeName, entries: Sequence[GlobalModel]) -> bool:
+def _may_have_contributed(
+    state: StudyState, site: NodeName, entries: Sequence[GlobalModel], ignored: Container[Version] = ()
+) -> bool:
     """Return False if a site was in no round of these entries, and can have been in no round that was dropped."""
     progress = state.progress
     is_included = any(revision.study.includes(site) for revision in state.revisions)
@@ -131,7 +133,7 @@ def _may_have_contributed(state: StudyState, site: NodeName, entries: Sequence[G
 
     joined_round = progress.joined.get(site, 0)
     included = (entry for entry in entries if state.study_in(entry.round).includes(site))
-    since_joining = (entry for entry in included if entry.round >= joined_round)
+    since_joining = (entry for entry in included if entry.round >= joined_round and entry.version not in ignored)
     if any(entry.updates and site not in entry.absent for entry in since_joining):
         return True
 

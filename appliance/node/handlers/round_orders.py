@@ -2,7 +2,7 @@
 
 from msgspec import UNSET
 
-from appliance.common.ids import Digest, NodeName, Round
+from appliance.common.ids import Digest, NodeName, Round, Version
 from appliance.federation.studies.ancestry import may_have_trained
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
@@ -53,6 +53,16 @@ def build_work_order(
         min_updates=min_updates,
         origins=find_site_origins(studies.by_name, state, site),
         keeps_cohort=keeps_cohort(studies.by_name, state) or UNSET,
-        has_trained=may_have_trained(state, site),
+        has_trained=may_have_trained(state, site, ignored=_find_row_counts(state)),
         variant_of=UNSET if original is None else original.digest,
     )
+
+
+def _find_row_counts(state: StudyState) -> set[Version]:
+    """Return the results of the statistics rounds that have only counted rows, so that no site has trained in them."""
+    if state.initial.columns:
+        return set()
+
+    untrained = {version for version, round_ in state.study_rounds() if round_ is None}
+    rollbacks = {model.version for model in state.lineage.models if model.rolled_back_to is not None}
+    return untrained - rollbacks

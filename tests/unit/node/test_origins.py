@@ -3,15 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.ids import start_id
+from appliance.common.ids import compute_digest, start_id
 from appliance.federation.studies import ancestry
 from appliance.federation.studies.ancestry import find_ancestry, may_have_trained
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.handlers.origins import find_new_origins, find_site_origins
 from appliance.node.handlers.overlap_reports import OverlapStore, overlap_notes
-from appliance.protocol.settings import Rounds
-from appliance.protocol.study import Amends
+from appliance.node.handlers.round_orders import build_work_order
+from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.study import Amends, Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, Assignment, WorkOrder
 from tests.unit.federation.studies.test_provenance import History
 
@@ -132,3 +133,27 @@ def test_member_that_was_admitted_after_the_last_round_has_not_trained(log):
     for approves in (False, True):
         state.record_decision("newcomer", log.studies.next_round, approves=approves)
         assert not may_have_trained(state, "newcomer")
+
+
+def test_statistics_round_that_counts_rows_is_no_training():
+    log = History()
+    request = log.request("a", None)
+    study = Study("a", task=request.study.task, privacy=Privacy("sum"))
+    assert log.submit("node0", replace(request, study=study)) == ""
+    state = log.studies.by_name["a"]
+    state.approvals.update(node0=True, node1=True)
+    first = log.next_proposal("a")
+    state.lineage = Lineage([first])
+
+    def commit(**absent):
+        model = replace(first, version=state.lineage.next_version, updates=3, absent=absent)
+        state.lineage = Lineage([*state.lineage.models, replace(model, digest=compute_digest(bytes(model.version)))])
+
+    def has_trained(site):
+        order = build_work_order(log.studies, state, site, kind="train", round_=9, base=state.digest, min_updates=3)
+        return order.has_trained
+
+    commit()
+    assert not has_trained("node0")
+    commit(node1="trainer")
+    assert (has_trained("node0"), has_trained("node1")) == (True, False)
