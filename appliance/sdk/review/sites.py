@@ -54,7 +54,8 @@ def site_topics(details: StudyDetails, studies: list[StudyDetails]) -> Iterator[
     sites = [f"{site}: {_describe_site(details, site)}" for site in view.sites]
     for site, participation in view.participation.items():
         if site not in view.sites:
-            sites.append(f"{site}: has left; {participation.text}")
+            state = "is not among the amendment's sites" if details.is_amendment else "has left"
+            sites.append(f"{site}: {state}; {participation.text}")
 
     yield Topic("sites", sites)
     yield Topic("problems", [problem.what for problem in view.problems if problem.node is not None])
@@ -84,7 +85,9 @@ def _describe_site(details: StudyDetails, site: NodeName) -> str:
     is_finished = details.view.state == "finished"
 
     parts = []
-    if view.absence in NOT_APPROVED:
+    if details.is_amendment:  # the participation is under the earlier settings, which have their own approvals
+        parts.append(f"has {find_decision(details, site) or 'not decided on'} the amendment")
+    elif view.absence in NOT_APPROVED:
         parts.append(view.reason)
     else:
         parts.append("approved as a variant" if site in details.view.variant_sites else "approved")

@@ -5,9 +5,12 @@ from msgspec.structs import replace
 
 from appliance.protocol.guarantee import AS_REPORTED, IF_SCRIPT_COMPLIES, Guarantee
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
-from appliance.protocol.study import Study
+from appliance.protocol.study import Amends, Study
+from appliance.sdk.amendments import as_amendment
 from appliance.sdk.review.builder import build_review
 from appliance.sdk.review.findings import LocalFindings
+from appliance.sdk.views.amendments import AmendmentView
+from appliance.sdk.views.studies import ParticipationView
 from appliance.task_types.study_keys import STUDY_KEYS
 from tests.unit.node.api.entries import details
 
@@ -203,3 +206,20 @@ def test_review_of_a_bundle_with_packages_names_study_prepare():
 
     assert "prepare" not in verbs()
     assert verbs(requirements={"peft": ""})[:2] == ["code", "prepare"]
+
+
+def test_review_of_an_amendment_says_that_the_decisions_are_on_the_amendment():
+    sites = ("node0", "node1", "node2")
+    amended = replace(changed(NETWORK, "privacy.sites", sites), amends=Amends(2, NETWORK.digest, NETWORK.digest))
+    decisions = {"approved_by": ["node0"], "undecided": ["node1"], "refused_by": ["node2"]}
+    pending = AmendmentView(revision=2, digest=amended.digest, by="node0", at=0.0, lacks=1, text="", **decisions)
+    participation = dict.fromkeys([*sites, "node3"], ParticipationView(rounds=17, present=17))
+    running = details(NETWORK)
+    view = replace(running.view, amendment=pending, participation=participation)
+
+    review = build_review(as_amendment(replace(running, view=view, amended=amended)), [], "node0")
+
+    lines = review.sections[-1].topics[0].texts
+    assert all("amendment" in line and "17 of 17" in line for line in lines)
+    for line, word in zip(lines, ["has approved", "not decided", "has refused", "not among"], strict=True):
+        assert word in line
