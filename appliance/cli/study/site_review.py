@@ -17,6 +17,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.request import StudyStart
 from appliance.readiness.review_job import Readiness, ReviewJob
 from appliance.sdk.client import NodeApi
+from appliance.sdk.review.sites import may_have_contributed
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
@@ -96,15 +97,21 @@ def review_site(
         columns=found.columns,
         warnings=[*warnings, *faults],
         missing=[*missing, *unknown] or ["nothing"],
-        fit=_describe_fit(missing, unknown, faults, found),
+        fit=_describe_exclusion(details, config) or _describe_fit(missing, unknown, faults, found),
         unusual=unusual,
     )
 
 
-def _describe_fit(missing: list[str], unknown: list[str], faults: list[str], found: Readiness) -> str:
-    if missing == [_NOT_INCLUDED]:
-        return "is not used"
+def _describe_exclusion(details: StudyDetails, config: Config) -> str:
+    """Return ``SiteReview.fit`` if the study does not include this site; otherwise an empty string."""
+    if details.view.includes(config.node):
+        return ""
+    if may_have_contributed(details, config.node):
+        return "is no longer used, but was in earlier rounds"
+    return "is not used"
 
+
+def _describe_fit(missing: list[str], unknown: list[str], faults: list[str], found: Readiness) -> str:
     facts = [text for table in found.usage for text in table.describe()]
     if problems := [*missing, *faults]:
         verdict = f"needs attention: {'; '.join(problems)}"

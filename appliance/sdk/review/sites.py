@@ -31,6 +31,17 @@ def find_decision(details: StudyDetails, site: NodeName) -> Literal["approved", 
     return "approved" if site in details.approved_by else None
 
 
+def may_have_contributed(details: StudyDetails, site: NodeName) -> bool:
+    """Return whether a site's data may be in a study's models or metrics, also if the site has been removed."""
+    participation = details.view.participation
+    past = participation.get(site)
+    if past is not None and (past.present or past.unknown):
+        return True
+
+    lacks_early_rounds = any(other.since_round for other in participation.values())
+    return lacks_early_rounds and any(revision.study.includes(site) for revision in details.revisions[:-1])
+
+
 def describe_decision(details: StudyDetails, site: NodeName) -> str:
     """Return ``StudyReview.decision``. A proposal's state already has the decision."""
     view = details.view

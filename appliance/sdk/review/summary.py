@@ -13,7 +13,7 @@ from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
 from appliance.sdk.review.privacy_unit import describe_reach, name_unit
 from appliance.sdk.review.shared_data import column_statistics, sends_update
-from appliance.sdk.review.sites import describe_sites, find_decision
+from appliance.sdk.review.sites import describe_sites, find_decision, may_have_contributed
 from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
 from appliance.sdk.views.review import UNUSUAL_HEADING, Topic
 from appliance.sdk.views.studies import StudyDetails
@@ -194,7 +194,7 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
     study = details.study
     epsilon = study.privacy.epsilon
     if not _takes_part(details, site):
-        return "" if details.exposure else "None to this site's data. The rest applies to the study's sites."
+        return _describe_outsider_risk(details, site)
     if not study.task.is_built_in:
         return _describe_code_risk(details, site)
 
@@ -226,6 +226,15 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
         f"Without differential privacy, a member that tries can learn {learned}. "
         "Approve only if your agreements forbid that."
     )
+
+
+def _describe_outsider_risk(details: StudyDetails, site: NodeName) -> str:
+    if may_have_contributed(details, site):
+        return (
+            "The study no longer includes this site. But the members keep the models and the metrics to which it "
+            "has contributed, and these may reveal its rows."
+        )
+    return "" if details.exposure else "None to this site's data. The rest applies to the study's sites."
 
 
 def _describe_code_risk(details: StudyDetails, site: NodeName) -> str:

@@ -9,7 +9,7 @@ from appliance.protocol.study import Amends, Study
 from appliance.sdk.amendments import as_amendment
 from appliance.sdk.review.builder import build_review
 from appliance.sdk.review.findings import LocalFindings
-from appliance.sdk.views.amendments import AmendmentView
+from appliance.sdk.views.amendments import AmendmentView, RevisionView
 from appliance.sdk.views.studies import ParticipationView
 from appliance.task_types.study_keys import STUDY_KEYS
 from tests.unit.node.api.entries import details
@@ -208,13 +208,18 @@ def test_review_of_a_bundle_with_packages_names_study_prepare():
     assert verbs(requirements={"peft": ""})[:2] == ["code", "prepare"]
 
 
+def revisions_of(*studies):
+    shared = {"by": "node0", "at": 0.0, "base_version": 0, "first_round": 1, "last_round": 3}
+    return [RevisionView(number=study.revision, study=study, digest=study.digest, **shared) for study in studies]
+
+
 def test_review_of_an_amendment_says_that_the_decisions_are_on_the_amendment():
     sites = ("node0", "node1", "node2")
     amended = replace(changed(NETWORK, "privacy.sites", sites), amends=Amends(2, NETWORK.digest, NETWORK.digest))
     decisions = {"approved_by": ["node0"], "undecided": ["node1"], "refused_by": ["node2"]}
     pending = AmendmentView(revision=2, digest=amended.digest, by="node0", at=0.0, lacks=1, text="", **decisions)
     participation = dict.fromkeys([*sites, "node3"], ParticipationView(rounds=17, present=17))
-    running = details(NETWORK)
+    running = replace(details(NETWORK), revisions=revisions_of(NETWORK))
     view = replace(running.view, amendment=pending, participation=participation)
 
     review = build_review(as_amendment(replace(running, view=view, amended=amended)), [], "node0")
@@ -223,3 +228,24 @@ def test_review_of_an_amendment_says_that_the_decisions_are_on_the_amendment():
     assert all("amendment" in line and "17 of 17" in line for line in lines)
     for line, word in zip(lines, ["has approved", "not decided", "has refused", "not among"], strict=True):
         assert word in line
+
+
+@pytest.mark.parametrize(
+    ("participation", "has_risk"),
+    [
+        ({"node9": ParticipationView(rounds=3, present=3)}, True),
+        ({"node9": ParticipationView(rounds=3, present=0, absences={"refused": 3})}, False),
+        ({"node0": ParticipationView(rounds=3, present=3, since_round=900)}, True),
+    ],
+    ids=["trained", "refused", "thinned lineage"],
+)
+def test_removed_site_has_a_risk_if_it_may_have_trained(participation, has_risk):
+    sites = ["node0", "node1", "node2"]
+    smaller = changed(NETWORK, "privacy.sites", tuple(sites))
+    revisions = revisions_of(NETWORK, smaller)
+    view = replace(details(smaller).view, named_sites=sites, participation=participation)
+
+    review = build_review(replace(details(smaller), view=view, revisions=revisions), [], "node9")
+
+    (risk,) = [topic.texts[0] for topic in review.summary if topic.heading == "main risk"]
+    assert risk.startswith("None") != has_risk
