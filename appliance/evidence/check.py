@@ -1397,6 +1397,11 @@ class RevisionChain:
         """The latest revision that is known to be in force."""
         return self.revisions[-1]
 
+    @property
+    def has_amendments(self) -> bool:
+        """Whether any amendment was proposed, even one without effect."""
+        return len(self._digests) > 1
+
     def select(self, digest: str, subject: str, voters: Collection[str]) -> Revision:
         """Return the revision that an entry builds on. Raises VerificationError unless it can be in force."""
         pending = self.pending
@@ -1532,7 +1537,7 @@ class RevisionChain:
 
     def lines(self) -> Iterator[str]:
         """Yield a line for each revision and each amendment. A study without amendments has none."""
-        if len(self._digests) == 1:
+        if not self.has_amendments:
             return
 
         for revision in self.revisions:
@@ -2130,14 +2135,15 @@ def _membership_lines(files: list[EvidenceFile], keys: KeyRing, label: str) -> I
         yield f"{label}entry {index}: {description}"
 
 
-def _decision_lines(decisions: dict[str, bool], label: str) -> Iterator[str]:
+def _decision_lines(decisions: dict[str, bool], chain: RevisionChain, label: str) -> Iterator[str]:
+    scope = f" (decisions on revision {chain.current.number} only)" if chain.has_amendments else ""
     sorted_decisions = sorted(decisions.items())
     approved = [site for site, approves in sorted_decisions if approves]
-    yield f"{label}approved by: {', '.join(approved)}"
+    yield f"{label}approved by: {', '.join(approved)}{scope}"
 
     refused = [site for site, approves in sorted_decisions if not approves]
     if refused:
-        yield f"{label}refused by: {', '.join(refused)}"
+        yield f"{label}refused by: {', '.join(refused)}{scope}"
 
 
 def _version_lines(audit: Audit, lineage: Lineage, label: str) -> Iterator[str]:
@@ -2238,7 +2244,7 @@ def _report_lines(
     yield from dict.fromkeys(_membership_lines(files, keys, label))  # without the lines that merged files repeat
     yield from reported_membership(evidence.get("membership", {}))
     yield from _require_signed(unconfirmed_decisions, unsigned_versions, keys.root)
-    yield from _decision_lines(audit.decisions | unconfirmed_decisions, label)
+    yield from _decision_lines(audit.decisions | unconfirmed_decisions, chain, label)
     yield from (label + line for line in chain.lines())
     yield from (label + line for line in audit.term_lines)
     yield from audit.data_lines()

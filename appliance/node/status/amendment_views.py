@@ -4,6 +4,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.federation.studies.amendments import missing_approvals
 from appliance.federation.studies.revisions import Amendment
 from appliance.federation.studies.state import StudyState
+from appliance.node.status.revision_history import find_refusing_sites
 from appliance.sdk.views.amendments import AmendmentView, RevisionView
 
 
@@ -56,6 +57,7 @@ def revision_views(state: StudyState) -> list[RevisionView]:
             first_round=revision.trained_rounds + 1,
             last_round=last_rounds[index],
             is_withdrawal=revision.is_withdrawal,
+            refused_by=find_refusing_sites(state, index + 1),
         )
         views.append(view)
     return views

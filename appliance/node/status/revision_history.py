@@ -1,6 +1,6 @@
 """Finds the revision to which a round or a site of an amended study belongs."""
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from operator import attrgetter
 
@@ -21,6 +21,30 @@ def approvals_in(state: StudyState, round_: Round) -> Mapping[NodeName, bool]:
     if number >= len(revisions):
         return state.approvals
     return revisions[number - 1].approvals
+
+
+def find_refusing_sites(state: StudyState, number: int) -> list[NodeName]:
+    """Return the value of ``RevisionView.refused_by``."""
+    revision = state.revisions[number - 1]
+    later = state.revisions[number:]
+    approvals = revision.approvals if later else state.approvals
+    refusing = {site for site in revision.study.privacy.sites or () if approvals.get(site) is False}
+    if not refusing:
+        return []
+
+    # A site that leaves counts as refusing all revisions, so only the lineage shows whether it had taken part.
+    first_version = revision.base_version + 1
+    if first_version < state.lineage.next_version and state.lineage.get(first_version) is None:
+        return []
+
+    entries = state.lineage.entries
+    start = bisect_left(entries, revision.first_round, key=attrgetter("round"))
+    for entry in entries[start:]:
+        if not refusing or (later and entry.round >= later[0].first_round):
+            break
+        if entry.updates:
+            refusing.intersection_update(entry.absent)
+    return sorted(refusing)
 
 
 def evaluating_revision(state: StudyState, version: Version) -> Revision:

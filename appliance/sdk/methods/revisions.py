@@ -78,8 +78,7 @@ def revision_facts(revisions: Sequence[RevisionView]) -> Iterator[Fact]:
     """Yield the rounds, the sites and the script's command line of each revision."""
     for revision in revisions:
         study = revision.study
-        sites = format_names(study.privacy.sites) if study.privacy.sites else "any member that approved"
-        parts = [_describe_rounds(revision), f"sites: {sites}"]
+        parts = [_describe_rounds(revision), f"sites: {_describe_sites(revision)}"]
         if script := describe_script(study):
             parts.append(f"script: {script}")
 
@@ -88,6 +87,18 @@ def revision_facts(revisions: Sequence[RevisionView]) -> Iterator[Fact]:
         elif study.amends and study.amends.reset:
             parts.append(f"began without the kept state of {format_names(study.amends.reset)}")
         yield f"Revision {revision.number}", "; ".join(parts)
+
+
+def _describe_sites(revision: RevisionView) -> str:
+    named = revision.study.privacy.sites
+    if not named:
+        return "any member that approved"
+
+    sites = [site for site in named if site not in revision.refused_by]
+    text = format_names(sites) if sites else "none"
+    if revision.refused_by:
+        text += f"; refused by {format_names(revision.refused_by)}"
+    return text
 
 
 def revision_digests(revisions: Sequence[RevisionView]) -> Iterator[Fact]:

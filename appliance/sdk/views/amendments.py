@@ -42,6 +42,7 @@ class RevisionView(Struct, frozen=True, kw_only=True):
             evaluated this one.
         first_round, last_round: the training rounds with these settings. ``last_round`` is lower if there was none.
         is_withdrawal: whether the study has returned to earlier settings, which have the same digest.
+        refused_by: the sites that the settings name, but that have refused them and sent nothing under them.
     """
 
     number: int
@@ -53,3 +54,4 @@ class RevisionView(Struct, frozen=True, kw_only=True):
     first_round: int
     last_round: int
     is_withdrawal: bool = False
+    refused_by: list[NodeName] = []

@@ -132,7 +132,8 @@ def test_extension_continues_after_the_final_evaluation(log: AmendedLog) -> None
 def test_site_that_refuses_an_amendment_may_be_absent(log: AmendedLog) -> None:
     log.propose(LONGER).approve(LONGER, "node1", "node2").approve(LONGER, "node3", approves=False)
     log.train(LONGER, absent={"node3": "approval"})
-    assert log.lines("refused by: node3")
+    (refusal,) = log.lines("refused by: node3")
+    assert "revision 2" in refusal
 
 
 def test_amendment_needs_its_settings_in_the_file(log: AmendedLog) -> None:
