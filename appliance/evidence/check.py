@@ -1343,9 +1343,11 @@ class Revision:
         if approves:
             self.ever_approved.add(site)
 
-    def restore(self, origin: str) -> "Revision":
-        """Return these settings and decisions as a later revision, to which a withdrawal returns."""
+    def restore(self, number: int, fate: str) -> "Revision":
+        """Return these settings and decisions as a later revision, which follows the withdrawn one, ``number``."""
+        origin = f"the settings of revision {self.number}, restored when revision {number} was {fate}"
         restored = Revision(self.text, origin)
+        restored.number = number + 1
         restored.is_withdrawal = True
         restored.initial_models = self.initial_models
         restored.decisions = dict(self.decisions)
@@ -1485,7 +1487,7 @@ class RevisionChain:
         require(f"{subject} withdraws a revision that is no amendment", ok=is_amendment)
         self._discard_pending("dropped")
         if withdrawn.versions:
-            self.revisions.append(self.revisions[-2].restore(f"restored when revision {withdrawn.number} was {fate}"))
+            self.revisions.append(self.revisions[-2].restore(withdrawn.number, fate))
         else:
             self.discarded.append((self.revisions.pop(), fate))
 
@@ -1546,7 +1548,7 @@ class RevisionChain:
                 span = f"versions {revision.versions[0]} to {revision.versions[1]}"
             yield f"{revision.describe()}; {span}"
         for revision, fate in self.discarded:
-            yield f"without effect: {revision.describe()}; {fate}"
+            yield f"without effect: a proposal for {revision.describe()}; {fate}"
         if self.pending is not None:
             yield f"without a version so far: {self.pending.describe()}"
 
@@ -1733,7 +1735,8 @@ class Audit:
         if terms or site in self._has_terms:
             self._has_terms.add(site)
             verb = "approves" if approves else "refuses"
-            subject = "the study" if revision.number == 1 else f"revision {revision.number}"
+            # Several proposals can have the same number.
+            subject = "the study" if revision.number == 1 else f"revision {revision.number} ({revision.digest})"
             self.term_lines.append(f"entry {index}: {site} {verb} {subject}{terms}")
 
     def _on_data_report(self, index: int, request: Json, deadline: float, voters: list[str]) -> None:

@@ -99,7 +99,7 @@ def test_report_lists_each_revision_with_its_versions(log: AmendedLog) -> None:
     assert first.endswith("versions 0 to 2")
     assert CORRECTED.digest in second
     assert second.endswith("versions 3 to 4")
-    assert FIRST.digest in restored
+    assert restored.startswith(f"revision 3: {FIRST.digest}")
     assert restored.endswith("versions 5 to 5")
 
 
@@ -120,7 +120,7 @@ def test_replaced_and_withdrawn_amendments_are_reported_without_effect(log: Amen
     log.propose(LONGER).propose(LARGER).approve(LONGER, "node1").withdraw(LARGER).train(FIRST).propose(CORRECTED)
 
     assert len(log.lines("revision")) == 1
-    assert len(log.lines("without effect")) == 2
+    assert len(log.lines("without effect: a proposal")) == 2
     assert len(log.lines("without a version")) == 1
 
 
