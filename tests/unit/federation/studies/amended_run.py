@@ -77,6 +77,11 @@ class Run:
             assert self.studies.apply_model(replace(entry, digest=digest, updates=3, roster=bytes(32), judged=judged))
             self._restore()
 
+    def roll_back(self, version):
+        digest = self.state.lineage.get(version).digest
+        request = next(self._requests).to_bytes(16)
+        assert self.studies.apply_model(replace(self._entry(), digest=digest, rolled_back_to=version, request=request))
+
     def _entry(self):
         entry = self.studies.build_plan(self.state).model_entry(1, "a", len(SITES))
         return replace(entry, study_digest=self.state.digest)
