@@ -49,7 +49,8 @@ def _model_facts(details: StudyDetails, task: Methods) -> Iterator[Fact]:
             yield from revision_facts(details.revisions)
         elif script := describe_script(study):
             yield "Script", script
-        yield from model.training_facts(study)
+        earlier_rounds = details.revisions[-1].first_round - 1 if details.revisions else 0
+        yield from model.training_facts(study, earlier_rounds)
     if details.norm_limit is not None:
         yield "Norm limit", model.describe_norm_limit(details.norm_limit)
 

@@ -65,15 +65,18 @@ def image_model_facts(options: ImageOptions) -> Iterator[Fact]:
         yield "Augmentation", ", ".join(options.augment)
 
 
-def training_facts(study: Study) -> Iterator[Fact]:
-    """Yield where the model comes from, and how it is trained and selected."""
+def training_facts(study: Study, earlier_rounds: int = 0) -> Iterator[Fact]:
+    """Yield where the model comes from, and how it is trained and selected.
+
+    ``earlier_rounds`` is the number of rounds that the study had trained when these settings took effect.
+    """
     if study.initial is not None:
         yield "Initial model", _describe_initial(study.initial)
     if study.is_evaluation_only:
         yield "Training", "none: the sites only evaluate the initial model"
         return
 
-    yield "Rounds", _describe_rounds(study)
+    yield "Rounds", _describe_rounds(study, earlier_rounds)
     if study.computes_last_layer:
         yield (
             "Last layer",
@@ -120,8 +123,11 @@ def _describe_initial(initial: str) -> str:
     return "from a file"  # its path belongs to the site that started the study
 
 
-def _describe_rounds(study: Study) -> str:
+def _describe_rounds(study: Study, earlier_rounds: int) -> str:
     rounds = study.rounds
+    if rounds.last is not None and earlier_rounds > rounds.last:
+        return f"{earlier_rounds:,}, after which an amendment with a limit of {rounds.last:,} took effect"
+
     text = "no limit" if rounds.last is None else f"at most {rounds.last:,}"
     if rounds.patience:
         text += f"; early stopping with a patience of {rounds.patience:,}"

@@ -5,7 +5,9 @@ from msgspec.structs import replace
 
 from appliance.node.status.amendment_views import revision_views
 from appliance.node.status.data_views import with_data
+from appliance.node.status.training_view import _describe_cause
 from appliance.protocol.operator_requests import SetAmendment
+from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.methods.revisions import revision_facts
 from tests.unit.federation.studies.amended_run import NEW_CODE, STUDY, Run
 from tests.unit.node.api.entries import details
@@ -45,3 +47,18 @@ def test_former_best_is_neither_the_best_nor_a_discarded_model(target, named):
     former = selection_warning(run).partition("before")[2]
     assert [version for version in (2, 4) if f"version {version} " in former] == named
     assert bool(selection_warning(run)) == bool(named)
+
+
+def test_limit_that_took_effect_too_late_is_not_reported_as_the_trained_rounds():
+    run = Run()
+    amended = run.amend("bc", rounds=replace(STUDY.rounds, last=2))
+    run.train(0.9, 0.8)
+    run.decide(amended, "d")
+    run.train(0.7, 0.6)
+    state = run.state
+    assert (state.state, state.trained_rounds, state.state_reason) == ("finished", 3, "it has trained 2 rounds")
+
+    methods = describe_methods(replace(details(amended), revisions=revision_views(state)))
+
+    assert "3 rounds" in _describe_cause(state, ["loss"])
+    assert dict(methods.model)["Rounds"].startswith("3")
