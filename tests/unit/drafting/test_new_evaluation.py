@@ -14,6 +14,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import Metrics
 from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
+from appliance.sdk.views.amendments import RevisionView
 from appliance.study_setup.bundle_files import read_study_bundle
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.start_rules import validate_start
@@ -37,6 +38,7 @@ class Cluster:
 
     def __init__(self):
         self.accept = "all"
+        self.revisions = []
         self.view = SimpleNamespace(state="finished", model=object(), best=None, trained_rounds=9)
         self.report(sensitivity=0.5)
         self.study = study_from_mapping(TRAINED)
@@ -201,3 +203,17 @@ def test_where_only_narrows_the_models_cohort(cluster, condition, change):
 def test_draft_keeps_the_threshold_or_states_another(cluster, arguments, expected):
     task = TASK | {"options": TASK["options"] | {"threshold": 0.2}}
     assert cluster.draft(*arguments, task=task).task.threshold == expected
+
+
+@pytest.mark.parametrize(("best", "revision"), [(3, 1), (4, 2), (9, 2)])
+def test_draft_has_the_arguments_of_the_revision_that_evaluated_the_best_model(cluster, best, revision):
+    """Revision 2 continued from version 4, and revision 3 never trained."""
+    for number, (base, last) in enumerate([(0, 4), (4, 9), (9, 9)], start=1):
+        options = {"script": "own.py", "arguments": [str(number)]}
+        task = {"name": "script", "data": "rows", "bundle": BUNDLE.digest, "options": options}
+        study = study_from_mapping(TRAINED | {"task": task})
+        span = {"base_version": base, "first_round": base + 1, "last_round": last}
+        cluster.revisions.append(RevisionView(number=number, study=study, digest=study.digest, by="a", at=0.0, **span))
+    cluster.view.best.version = best
+
+    assert cluster.draft(task=task).task.options["arguments"] == [str(revision)]
