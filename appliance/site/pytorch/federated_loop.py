@@ -1,6 +1,7 @@
 """The loop of ``federate`` and ``federate_trainer``, as a layer over ``Site.work``."""
 
 import contextlib
+import math
 import shutil
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -176,7 +177,10 @@ class FederatedLoop:
         if membership.is_bundled and round_.trains and not directory.exists():
             for earlier in membership.find_state_directories(self._ranks):  # of a deleted study with the same file
                 shutil.rmtree(earlier, ignore_errors=True)
-        return KeptStateStore(directory, self._kept, round_.revision)
+
+        store = KeptStateStore(directory, self._kept, round_.revision)
+        store.follow_rollback(round_.base, before=round_.number if round_.trains else math.inf)
+        return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:
         """Do a work, and return whether it must be done again."""
@@ -396,6 +400,7 @@ class FederatedLoop:
         latest = max(saved, default=0)
         self._schedule.continue_after(round_, latest, is_amended=False)
         if not store.is_own(latest):
+            store.keep_for_rollback(latest, round_.base)
             store.save(latest)
         store.remove_except(latest)
         store.remove_personal()  # of an end that an amendment has moved

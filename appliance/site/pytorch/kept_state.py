@@ -20,12 +20,14 @@ from appliance.site.pytorch.revision import Revision
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
 from appliance.site.wrapped_tensors import is_wrapper
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
-from appliance.system.files import prepare_directory, remove
+from appliance.system.files import fsync_directory, prepare_directory, remove, state_errors, write_atomically
 from appliance.system.own_files import find_own_files
 
 _MAGIC = b"p2pfl-node kept state 1\n"
 _FILE_PREFIX = "round-"
 _REVISION_PATTERN = "(-[0-9a-f]+)?"
+_BASE_PREFIX = "base-"
+_COPY_CHUNK_SIZE = 2**20
 NAMED_KEY = "named"
 """The named objects' states are stored among those of the generators. A state that release 0.7 stored has none."""
 
@@ -185,7 +187,7 @@ class KeptStateStore:
     """One process's states in one study, by the round after which each was saved. Methods raise OperatorError.
 
     Round 0 is the state before any training. Each revision writes its own files, so that a withdrawal finds the
-    previous revision's state unchanged.
+    previous revision's state unchanged. The state on which the latest amendment began stays too, for a rollback.
     """
 
     def __init__(self, directory: Path, objects: KeptObjects, revision: Revision | None = None) -> None:
@@ -227,6 +229,29 @@ class KeptStateStore:
                 f"{path} does not fit the objects of keep ({error})", remedy="remove its directory"
             ) from error
 
+    def keep_for_rollback(self, round_: int, base: str) -> None:
+        """Keep the previous revision's state after a round, from which this one begins to train the model ``base``."""
+        sources = [path for path in self._paths(round_) if _revision_of(path) == self._revision.previous]
+        if not sources:  # a withdrawal has returned to this revision
+            return
+
+        kept = self.directory / f"{_base_prefix(base)}{sources[0].name}"
+        _link(sources[0], kept)
+        for other in find_own_files(self.directory, f"{_BASE_PREFIX}.+"):
+            if other != kept:
+                remove(other)
+
+    def follow_rollback(self, base: str, before: float) -> None:
+        """Return to the state that was kept for the model ``base``, if a round below ``before`` has replaced it."""
+        prefix = _base_prefix(base)
+        for kept in find_own_files(self.directory, f"{prefix}.+"):
+            restored = kept.with_name(kept.name.removeprefix(prefix))
+            later = {number for number in self.rounds() if number > _round_of(restored)}
+            if later and min(later) < before:
+                _link(kept, restored)
+                for number in sorted(later, reverse=True):  # the lowest last, so that a restart completes this
+                    self.remove(number)
+
     def remove(self, round_: int) -> None:
         for path in self._paths(round_):
             remove(path)
@@ -252,6 +277,26 @@ class KeptStateStore:
         return find_own_files(self.directory, f"{_FILE_PREFIX}{round_}{_REVISION_PATTERN}")
 
 
+def _base_prefix(base: str) -> str:
+    return f"{_BASE_PREFIX}{base.removeprefix('sha256:')}-"
+
+
+def _link(source: Path, target: Path) -> None:
+    """Give a state a second name, unless that exists. States are only ever replaced, so both can share their bytes."""
+    if target.exists():
+        return
+    try:
+        target.hardlink_to(source)
+    except OSError:  # the file system has no hard links
+        with state_errors("copy", source), source.open("rb") as file:
+            write_atomically(target, iter(lambda: file.read(_COPY_CHUNK_SIZE), b""))
+    fsync_directory(target.parent)
+
+
+def _round_of(path: Path) -> int:
+    return int(path.name.split("-")[1])
+
+
 def _revision_of(path: Path) -> str:
     _, _, key = path.name.removeprefix(_FILE_PREFIX).partition("-")
     return key
@@ -268,7 +313,7 @@ def _read_states(path: Path, decode: Callable[[memoryview], list[Any]]) -> list[
 
 def saved_rounds(directory: Path) -> set[int]:
     paths = find_own_files(directory, f"{_FILE_PREFIX}[0-9]+{_REVISION_PATTERN}")
-    return {int(path.name.split("-")[1]) for path in paths}
+    return {_round_of(path) for path in paths}
 
 
 @contextlib.contextmanager

@@ -75,6 +75,7 @@ class Round(Struct, frozen=True, kw_only=True):
     Attributes:
         run: tells this run of the study at this site from all others.
         number: ``Work.study_round``.
+        base: the digest of the work's global model, if it has one.
         trains: whether the work is more than an evaluation.
         is_preliminary: whether the work precedes the training rounds, and not every site may get it.
         epochs, last: the study's ``training.epochs`` and ``rounds.last``.
@@ -90,6 +91,7 @@ class Round(Struct, frozen=True, kw_only=True):
     epochs: int
     last: int | None
     script: ScriptMetadata | None
+    base: str = ""
     revision: Revision = Revision()
     tries_amendment: bool = False
 
@@ -104,6 +106,7 @@ class Round(Struct, frozen=True, kw_only=True):
         return cls(
             run=f"{work.site}-{work.order['started_at']}",
             number=work.study_round,
+            base=work.base or "",
             trains=bool(work.epochs),
             is_preliminary=work.kind in (INITIAL_MODEL, STATISTICS_ROUND),
             epochs=work.study["training"]["epochs"],

@@ -262,6 +262,29 @@ def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
     assert "state-reset" in notices
 
 
+@pytest.mark.parametrize("case", ["withdrawal first", "rollback first", "finished"])
+def test_rollback_to_the_base_of_an_amendment_restores_the_kept_state(tmp_path, study, case):
+    rounds = [] if case == "finished" else [5, 5, 6]
+    with OneSiteStudy(tmp_path / "absent", [1, 2, *rounds]).running() as absent:
+        expected = script(absent, epochs=6)
+
+    train(study, 1, 2, epochs=6)
+    study.amend(last=6)
+    train(study, 3, lr=9.0, epochs=6)
+    if case == "withdrawal first":
+        study.study = study.first
+    train(study, 4, lr=0.1 if case == "withdrawal first" else 9.0, epochs=6)
+
+    study.models[4] = study.models[2]
+    if case == "rollback first":
+        train(study, 5, lr=9.0, epochs=6)
+        del study.models[5]
+    study.study = study.first
+    run = train(study, *rounds, epochs=6)
+    assert_same(run, expected)
+    assert count_steps(run) == count_steps(expected)
+
+
 def test_trial_changes_no_file_and_runs_no_code_after_the_loop(study):
     train(study, 1, 2)
     files = study.list_files()
