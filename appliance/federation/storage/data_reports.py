@@ -8,8 +8,10 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from appliance.common.ids import start_id
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.notices import merge_notices
+from appliance.protocol.study import Study
 from appliance.system.checksummed import read_or_default, write_checksummed
 
 MAX_STUDIES = 100
@@ -21,8 +23,14 @@ _decoder = msgspec.msgpack.Decoder(dict[str, DataReport])
 T = TypeVar("T")
 
 
+def revision_id(study: Study, started_at: float) -> str:
+    """Return the ID under which a revision's notices are stored. That of the first revision is the ``start_id``."""
+    start = start_id(study.first_digest, started_at)
+    return f"{start}/{study.digest}" if study.amends else start
+
+
 class DataReportStore:
-    """Durably stores the latest report and the notices of each study, by ``start_id``. Methods raise StateError."""
+    """Durably stores each study's latest report, by ``start_id``, and its notices. Methods raise StateError."""
 
     _MAGIC = b"p2pfl-node data reports 1\n"
 
@@ -46,7 +54,7 @@ class DataReportStore:
 
     @property
     def notices(self) -> Mapping[str, Mapping[str, str]]:
-        """The notices of each study, by their keys. A change replaces the mapping."""
+        """The notices of each ``revision_id``, by their keys. A change replaces the mapping."""
         return self._notices
 
     def get(self, start: str) -> DataReport:
@@ -60,17 +68,19 @@ class DataReportStore:
                 reduced = replace(report, statistics=b"", value_counts={})
                 self._write(_with_newest(self._latest, start, reduced), self._notices)
 
-    def add_notices(self, start: str, notices: Mapping[str, str]) -> None:
+    def add_notices(self, revision: str, notices: Mapping[str, str]) -> None:
         with self._write_lock:
-            known = self._notices.get(start, {})
+            known = self._notices.get(revision, {})
             merged = merge_notices(known, notices)
             if merged != known:
-                self._write(self._latest, _with_newest(self._notices, start, merged))
+                self._write(self._latest, _with_newest(self._notices, revision, merged))
 
     def remove_notices(self, starts: Collection[str]) -> None:
+        """Remove the notices of all revisions of these studies."""
         with self._write_lock:
-            remaining = {start: notices for start, notices in self._notices.items() if start not in starts}
-            self._write(self._latest, remaining)
+            remaining = {key: texts for key, texts in self._notices.items() if key.partition("/")[0] not in starts}
+            if remaining != self._notices:
+                self._write(self._latest, remaining)
 
     def _write(self, latest: dict[str, DataReport], notices: dict[str, dict[str, str]]) -> None:
         stored = {start + _NOTICES_SUFFIX: _to_report(texts) for start, texts in notices.items()}

@@ -298,6 +298,7 @@ class FederatedLoop:
 
         for work in self._works(membership):
             round_ = Round.of_work(work)
+            self._notices.follow_revision(round_.revision.key)
             self._await_data_check(round_)
             compare_scripts(self._script, round_.script or self._script, self._notices)
             if self._script.local and work.study["initial"]:

@@ -22,6 +22,17 @@ class Notices:
     def __init__(self) -> None:
         self._texts: dict[str, str] = {}
         self._unlogged: list[str] = []
+        self._revision: str | None = None
+        self._initial_texts: dict[str, str] = {}
+        """The notices from before the first work, which hold for every revision."""
+
+    def follow_revision(self, key: str) -> None:
+        """Forget the notices about another revision. A script that its site has started outlasts an amendment."""
+        if self._revision is None:
+            self._initial_texts = dict(self._texts)
+        elif key != self._revision:
+            self._texts = dict(self._initial_texts)
+        self._revision = key
 
     def add(self, key: str, text: str) -> None:
         """``text`` states a fact and its remedy."""

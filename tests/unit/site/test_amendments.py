@@ -385,6 +385,23 @@ def test_script_that_its_site_has_started_continues_across_an_amendment(tmp_path
     assert_same(run, uninterrupted(tmp_path, **settings))
 
 
+def test_script_that_its_site_has_started_drops_the_notices_of_the_previous_revision(tmp_path):
+    sent = {}
+
+    class ExtendedInRound2(OneSiteStudy):
+        def _ask(self, kind, round_, base):
+            if round_ == 2:
+                amends = Amends(2, self.study.digest, self.study.digest)
+                self.study = replace(self.study, amends=amends, rounds=replace(self.study.rounds, last=4))
+            update = super()._ask(kind, round_, base)
+            sent[round_] = set(self.assignment.notices)
+            return update
+
+    with ExtendedInRound2(tmp_path, [1, 2]).running() as study:
+        script(study, epochs=4)
+    assert (sent[1], sent[2]) == ({"epochs"}, set())
+
+
 def test_site_that_has_lost_its_state_says_so(tmp_path, notices):
     with OneSiteStudy(tmp_path, [3], order={"has_trained": True}).running() as study:
         script(study)

@@ -3,14 +3,15 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import start_id
-from appliance.federation.storage.data_reports import DataReportStore
+from appliance.federation.storage.data_reports import DataReportStore, revision_id
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.notices import MAX_NOTICE_LENGTH, MAX_NOTICES
-from appliance.protocol.study import Study
+from appliance.protocol.study import Amends, Study
 from appliance.site.client import Site
 from appliance.site.work_orders import WorkOrder
 from tests.unit.site.server import Node
@@ -53,3 +54,20 @@ def test_notices_are_bounded_and_apart_from_the_reports_and_from_other_starts(tm
     assert reopened.latest == {"one": report}
     assert reopened.notices.keys() == {"two"}
     assert len(reopened.notices["two"]) == MAX_NOTICES
+
+
+def test_each_revision_has_its_own_notices_until_the_study_is_deleted(tmp_path):
+    first = ORDER.study
+    amended = replace(first, amends=Amends(2, first.digest, first.digest))
+    store = DataReportStore(tmp_path / "reports")
+    store.add_notices(revision_id(first, 5.0), {"old": "text"})
+    with Node(tmp_path) as node, Site(node.socket) as site:
+        node.queue.data_reports = store
+        node.assign(replace(ORDER, study=amended))
+        number = json.loads(site.ask("GET", "/v1/work"))["number"]
+        site.ask("PUT", f"/v1/work/{number}/notices", b'{"notices": {"new": "text"}}')
+
+    store = DataReportStore(tmp_path / "reports")
+    assert [list(store.notices[revision_id(study, 5.0)]) for study in (first, amended)] == [["old"], ["new"]]
+    store.remove_notices({start_id(first.digest, 5.0)})
+    assert not store.notices
