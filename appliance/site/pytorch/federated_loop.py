@@ -144,6 +144,7 @@ class FederatedLoop:
         self._has_trained = False
         self._has_trained_state = False
         """Whether the latest work has begun with the state after a round."""
+        self._has_ended_without_work = False
         self._reported_at = 0.0
         self.part = range(0)
         """The epochs or steps that the latest number of ``run`` stands for."""
@@ -294,8 +295,14 @@ class FederatedLoop:
         if self._ranks.rank != 0:
             while round_ := self._ranks.broadcast(None, Round):
                 yield round_
-            return
+        else:
+            yield from self._lead_rounds(membership)
 
+        # The model is not the study's, so the code after the loop must not run.
+        if self._ranks.broadcast(self._has_ended_without_work, bool):
+            raise SystemExit(0)
+
+    def _lead_rounds(self, membership: Membership) -> Iterator[Round]:
         for work in self._works(membership):
             round_ = Round.of_work(work)
             self._notices.follow_revision(round_.revision.key)
@@ -327,7 +334,10 @@ class FederatedLoop:
                     remove(yielded_path(membership.checkpoints, membership.study))
 
         if self._work is None:
-            raise OperatorError(f"the study {membership.study} has ended without work that this script could do")
+            if not membership.is_bundled:
+                raise OperatorError(f"the study {membership.study} has ended without work that this script could do")
+            print_line(f"The study {membership.study} has ended without work for this script.")
+            self._has_ended_without_work = True
 
     def _request_works(self, site: Site, membership: Membership) -> Iterator[Work]:
         works = site.work(

@@ -402,6 +402,13 @@ def test_script_that_its_site_has_started_drops_the_notices_of_the_previous_revi
     assert (sent[1], sent[2]) == ({"epochs"}, set())
 
 
+def test_bundled_script_ends_without_a_failure_if_its_study_has_no_work(study):
+    train(study, 1)
+    with study.finished(), pytest.raises(SystemExit) as ending:
+        script(study)
+    assert ending.value.code == 0
+
+
 def test_site_that_has_lost_its_state_says_so(tmp_path, notices):
     with OneSiteStudy(tmp_path, [3], order={"has_trained": True}).running() as study:
         script(study)
