@@ -135,6 +135,7 @@ STUDY_KEYS: KeyRules = {
     "description": ALWAYS_APPLIES,
     "initial": ALWAYS_APPLIES,
     "trial": ALWAYS_APPLIES,
+    "amends": ALWAYS_APPLIES,
     "task.name": ALWAYS_APPLIES,
     "task.data": ALWAYS_APPLIES,
     "task.code": ALWAYS_APPLIES,

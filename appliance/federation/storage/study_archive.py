@@ -102,8 +102,7 @@ class StudyArchive:
         digests = self._select_models(state)
         if not digests and self._node not in state.approvals:
             return False  # such as a study that ended before this site joined
-        if state.initial.bundle:
-            digests.add(state.initial.bundle)
+        digests.update(revision.initial.bundle for revision in state.revisions if revision.initial.bundle)
 
         path = self._directory / key
         models = ModelStore(path)

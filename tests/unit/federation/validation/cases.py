@@ -35,6 +35,7 @@ from appliance.protocol.operator_requests import (
     AcceptProtocol,
     AddMember,
     AdmitMember,
+    AmendStudy,
     AuthorizeRollback,
     CommittedChange,
     Demote,
@@ -52,7 +53,7 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.secagg_messages import Cohort
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
-from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study import Amends, InitialModel, Study
 from appliance.protocol.transcript import Question, Transcript
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.memberships import make_membership
@@ -278,6 +279,15 @@ ANSWERED = {"before": [*ANALYSIS_STARTED, masked(ASKING)], "unmasked": UnmaskRes
 SUMMED = [*ANALYSIS_STARTED, masked(ASKING), TOTALS]
 ASKING_AGAIN = cohort(2, study_digest=ANALYSIS.digest, members=ALL[:3], encoding=QUESTION)
 
+EXTENDED = replace(SECAGG_STUDY, privacy=Privacy("sum"))
+EXTENSION = AmendStudy(
+    replace(EXTENDED, rounds=Rounds(last=20), amends=Amends(2, EXTENDED.digest, EXTENDED.digest)),
+    InitialModel(DIGESTS[0]),
+    members=ALL,
+)
+TRUSTING = replace(EXTENSION, study=replace(EXTENSION.study, privacy=Privacy("sum", trusted_sites=True)))
+AMENDABLE = started(EXTENDED)
+
 
 def by_class(auroc):
     return replace(GOOD, by_class=ClassResults((5, 5), (5, 5), (4, 4), (auroc, auroc)))
@@ -339,6 +349,12 @@ def sealed_after_sum(expected, initial):
 
 
 CASES = {
+    "amendment": case("valid", signed("c", EXTENSION), before=AMENDABLE),
+    "amendment of a privacy setting": case("invalid", signed("c", TRUSTING), before=AMENDABLE),
+    "amendment with other members": case("invalid", signed("c", replace(EXTENSION, members=ALL[1:])), before=AMENDABLE),
+    "amendment by a site that has left": case(
+        "invalid", signed("c", EXTENSION), before=[*AMENDABLE, signed("c", SetApproval("s", EXTENDED.digest, False))]
+    ),
     # Variants
     "start as a variant of no study": case(INVALID, signed("a", FALSE_VARIANT)),
     "approval of variants": case(VALID, signed("d", VARIANTS_APPROVAL), before=NAMED_BEGUN),
