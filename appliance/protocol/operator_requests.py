@@ -309,6 +309,8 @@ class LegacyEntryPart(Struct, frozen=True, forbid_unknown_fields=True, tag="Part
 
 OTHER_ROUND_IS_OPEN = "another study's round is open, so nothing was rolled back; retry"
 """The rejection of a ``RollBack`` that may succeed later."""
+SUM_IS_COMMITTED = "a round of the study is just ending; try again"
+"""The rejection of a ``SetAmendment`` that may succeed later."""
 
 
 class RollBack(_Request, frozen=True, tag="RollBack"):

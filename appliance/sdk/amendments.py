@@ -1,10 +1,11 @@
 """A site's part in an amendment: proposing it, withdrawing it, and finding what its operator decides on."""
 
+import time
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import ROUND_IS_OPEN, OperatorError
 from appliance.common.ids import NodeName
 from appliance.config.config import load
 from appliance.consent.approvals import Approvals, current_user
@@ -17,6 +18,9 @@ from appliance.sdk.views.amendments import AmendmentView
 from appliance.sdk.views.studies import SiteView, StudyDetails
 from appliance.study_setup.study_file import render_study
 
+_ROUND_END_TIMEOUT_S = 60.0
+_RETRY_INTERVAL_S = 0.3
+
 
 def approve_and_propose(file: Path, amended: Study, bundle: Bundle | None) -> None:
     """Approve an amendment at this site, and propose it to the others. Raises OperatorError."""
@@ -28,7 +32,17 @@ def approve_and_propose(file: Path, amended: Study, bundle: Bundle | None) -> No
 def withdraw(api: NodeApi, details: StudyDetails) -> None:
     """Withdraw a study's pending amendment, or else the one that took effect last. Raises OperatorError."""
     withdrawn = details.amended or details.study
-    api.submit_request(SetAmendment(name=withdrawn.name, digest=withdrawn.digest, to="withdraw"))
+    request = SetAmendment(name=withdrawn.name, digest=withdrawn.digest, to="withdraw")
+    deadline = time.monotonic() + _ROUND_END_TIMEOUT_S
+    while True:
+        try:
+            api.submit_request(request)
+        except OperatorError as error:
+            if error.kind != ROUND_IS_OPEN or time.monotonic() >= deadline:
+                raise
+            time.sleep(_RETRY_INTERVAL_S)
+        else:
+            return
 
 
 def find_decision_subject(details: StudyDetails, site: NodeName, digest: str = "") -> StudyDetails:

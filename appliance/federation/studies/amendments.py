@@ -22,7 +22,7 @@ from appliance.protocol.amendment_rules import (
 )
 from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.model_metadata import WallTime
-from appliance.protocol.operator_requests import AmendStudy, SetAmendment, SetApproval
+from appliance.protocol.operator_requests import SUM_IS_COMMITTED, AmendStudy, SetAmendment, SetApproval
 from appliance.protocol.stored_texts import PAUSED_WITHOUT_STEP
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_compression_error
@@ -161,12 +161,16 @@ def find_request_error(state: StudyState, change: SetAmendment, *, has_sum: bool
 
     if change.to == "apply" and not (is_pending and is_decided(state)):
         return f"the study {name} has no such amendment on which its sites have decided"
-    if change.to == "withdraw" and (change.digest != state.digest or not may_withdraw_revision(state)):
+    if change.to == "withdraw" and (change.digest != state.digest or not _has_revision_to_withdraw(state)):
         return f"the study {name} has no amendment to withdraw"
-    if change.to == "withdraw" and _has_outrun_previous(state):
-        return f"{name} has trained all rounds of its earlier settings; amend it again, or stop it"
+    if change.to == "withdraw" and (state.state == "finished" or _has_outrun_previous(state)):
+        version = state.revisions[-1].base_version
+        return (
+            f"the study {name} has no round left to return to its earlier settings; to start a new study from the "
+            f"model before the amendment, export it: p2pfl-node model export {version} --study {name}"
+        )
     if has_sum:
-        return f"a round of {name} is just ending; try again"
+        return SUM_IS_COMMITTED
     return ""
 
 
@@ -176,12 +180,9 @@ def _has_outrun_previous(state: StudyState) -> bool:
     return state.trained_rounds > current.trained_rounds and not _has_rounds_left(state, previous.study)
 
 
-def may_withdraw_revision(state: StudyState) -> bool:
-    """Return whether a study can return to its previous revision."""
+def _has_revision_to_withdraw(state: StudyState) -> bool:
     revisions = state.revisions
-    if state.amendment is not None or state.state == "finished":
-        return False
-    return len(revisions) > 1 and not revisions[-1].is_withdrawal
+    return state.amendment is None and len(revisions) > 1 and not revisions[-1].is_withdrawal
 
 
 def execute(state: StudyState, by: NodeName, at: WallTime, change: SetAmendment, next_round: Round) -> None:

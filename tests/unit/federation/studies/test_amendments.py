@@ -160,7 +160,9 @@ def test_extension_cannot_be_withdrawn_once_it_has_trained():
     amended = run.amend(rounds=STUDY.rounds)
     assert run.state.has_final_evaluation(run.state.lineage.head.digest)
     run.train(None)
-    assert run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+    assert "model export 2" in run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+    run.submit("a", SetStudyState("s", "stop"))
+    assert "model export 2" in run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
 
 
 def test_models_from_before_an_amendment_outlast_the_retention_policy_and_its_withdrawal():
