@@ -631,6 +631,8 @@ class Privacy(Section, frozen=True):
         min_validation_samples: lowers the number of validation samples that a site needs to share its metrics.
         mechanism: ``dp-sgd`` if a bundled script trains with ``train_private``, and the site's ledger counts its
             ``epsilon``. Without it, a program's epsilon is only what the program reports.
+        site_gains: with ``shared``, each site also trains the study's script by itself after the study. It publishes
+            the metrics of that model, the global model and its personalized model to the members, by name.
     """
 
     exchange: ExchangeName = "sum"
@@ -644,6 +646,7 @@ class Privacy(Section, frozen=True):
     site_calibration: Literal["shared"] | UnsetType = UNSET
     min_validation_samples: Annotated[int, Meta(ge=1, le=MIN_VALIDATION_SAMPLES - 1)] | UnsetType = UNSET
     mechanism: Literal["dp-sgd"] | UnsetType = UNSET
+    site_gains: Literal["shared"] | UnsetType = UNSET
 
     @property
     def lowers_validation_minimum(self) -> bool:
@@ -661,6 +664,10 @@ class Privacy(Section, frozen=True):
     @property
     def shares_site_calibration(self) -> bool:
         return self.site_calibration == "shared" and self.shares_site_metrics and self.epsilon is None
+
+    @property
+    def shares_site_gains(self) -> bool:
+        return self.site_gains == "shared"
 
     @property
     def hides_row_counts(self) -> bool:

@@ -96,11 +96,29 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
             "privacy.min_validation_samples: is available only in a study with its own code, and without "
             "privacy.epsilon; remove this key"
         )
+    if privacy.shares_site_gains and (error := find_site_gains_error(study)):
+        yield f"privacy.site_gains: {error}"
 
     yield from _training_errors(study)
     yield from _metric_errors(rounds)
     yield from _aggregation_errors(study)
     yield from _encoding_errors(study)
+
+
+def find_site_gains_error(study: Study) -> str:
+    """Return why a study can't have ``privacy.site_gains``, as the predicate of a sentence; otherwise ""."""
+    privacy = study.privacy
+    if study.task.name != SCRIPT_TASK or not study.task.bundle:
+        return "needs a script that the study carries, which each site's trainer can start again"
+    if privacy.epsilon is not None:
+        return "is not available in a private study, because its metrics have no noise"
+    if study.is_evaluation_only:
+        return "has no effect with rounds.last = 0, where no site trains"
+    if privacy.hides_row_counts:
+        return 'needs privacy.site_metrics = "shared", because it shares metrics by site'
+    if privacy.exchange == "sealed" and not privacy.trusted_sites:
+        return "needs privacy.trusted_sites with sealed updates, whose senders its metrics would identify"
+    return ""
 
 
 def _unseen_rows_errors(study: Study) -> Iterator[str]:

@@ -15,7 +15,7 @@ def study_variant(study: Study, rounds: int, aggregation: Aggregation) -> Study:
 
     privacy = study.privacy
     if aggregation.tolerated_attackers:  # a robust strategy compares single updates
-        privacy = replace(privacy, exchange="sealed", site_metrics=UNSET, site_calibration=UNSET)
+        privacy = replace(privacy, exchange="sealed", site_metrics=UNSET, site_calibration=UNSET, site_gains=UNSET)
 
     quorum = study.rounds.quorum
     if quorum is not None:

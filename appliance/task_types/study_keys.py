@@ -188,6 +188,7 @@ STUDY_KEYS: KeyRules = {
     "privacy.mechanism": ALWAYS_APPLIES,
     "privacy.site_metrics": ALWAYS_APPLIES,
     "privacy.site_calibration": (_NEEDS_SITE_METRICS, _NEEDS_EXACT_METRICS, _NEEDS_TWO_CLASSES),
+    "privacy.site_gains": ALWAYS_APPLIES,
     "privacy.sites": ALWAYS_APPLIES,
     "privacy.min_validation_samples": ALWAYS_APPLIES,
 }

@@ -50,7 +50,7 @@ EXEMPT = {
     "matters when a site has few validation samples": ("privacy.min_validation_samples",),
     "needs a script that calls train_private": ("privacy.mechanism",),
     "continues another study": ("amends",),
-    "changes only figures": ("task.options.labels", "privacy.site_calibration", "rounds.rows"),
+    "changes only figures": ("task.options.labels", "privacy.site_calibration", "privacy.site_gains", "rounds.rows"),
 }
 EXEMPT_KEYS = {key for keys in EXEMPT.values() for key in keys}
 

@@ -108,7 +108,17 @@ _SECTIONS = [
     ),
     Section(
         title="Templates and your own code",
-        names=["--template", "--task", "--bundle", "--include", "--weights", "--rounds", "--watch", "--better"],
+        names=[
+            "--template",
+            "--task",
+            "--bundle",
+            "--include",
+            "--weights",
+            "--rounds",
+            "--watch",
+            "--better",
+            "--alone",
+        ],
         text="With SCRIPT, --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, and "
         "NAME.bundle gets a copy of them. --exclude PATH leaves some out. The files of --weights are not sent: "
         "this site's studies.code gets a copy, and NAME.files has them for the other sites.",
@@ -252,6 +262,11 @@ _SECTIONS = [
 @click.option("--rounds", type=click.IntRange(min=1), help="The number of rounds, without early stopping.")
 @watch_option
 @better_option
+@click.option(
+    "--alone",
+    is_flag=True,
+    help="After the study, each site also trains the script by itself. The result then says which sites gain.",
+)
 @click.option(
     "--data",
     "datasets",

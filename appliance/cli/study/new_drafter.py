@@ -20,6 +20,7 @@ from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import draft_from_study
 from appliance.drafting.from_result import draft_evaluation
 from appliance.drafting.script_choices import (
+    choose_alone,
     choose_arguments,
     choose_privacy,
     choose_rounds,
@@ -92,6 +93,8 @@ class Drafter:
             draft = confirm_no_noise(draft, self.out, is_stated=options.no_noise)
         draft = choose_watch(draft, options.watch, self.out)
         draft = choose_rounds(draft, options.rounds, self.out)
+        if options.alone:
+            draft = choose_alone(draft, self.out)
         if options.rounds is None and options.source is None:
             draft = report_default_rounds(draft, self.out)
         draft = choose_sites(

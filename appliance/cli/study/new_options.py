@@ -80,6 +80,7 @@ class NewOptions:
     arguments: Sequence[str] | None
     rounds: int | None
     watch: MetricSpec | None
+    alone: bool
     source: Path | None
     evaluated: str | None
     datasets: tuple[str, ...]
@@ -128,6 +129,7 @@ class NewOptions:
             arguments=arguments,
             rounds=values["rounds"],
             watch=parse_watch(values["watch"], values["better"]),
+            alone=values["alone"],
             source=values["source"],
             evaluated=values["evaluated"],
             datasets=values["datasets"],

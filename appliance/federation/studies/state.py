@@ -216,7 +216,10 @@ class StudyState:
     def retained_models(self, policy: Models) -> frozenset[Digest]:
         """Return the digests of the committed models to retain, including those from before the latest amendment."""
         recent = self.progress.amendments.revisions[-2:]  # the last one may be a withdrawal
-        return self.lineage.retained_models(policy).union(*(revision.retained for revision in recent))
+        retained = self.lineage.retained_models(policy).union(*(revision.retained for revision in recent))
+        if self.study.privacy.shares_site_gains and self.study.initial is not None:  # training alone begins with it
+            return retained | {self.initial.digest}
+        return retained
 
     def has_final_evaluation(self, model: Digest) -> bool:
         """Return whether the sites evaluated a model as the study's last one, before the study was extended."""

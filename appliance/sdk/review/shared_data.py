@@ -136,6 +136,8 @@ def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:
         yield "Whether this site can tell which rows have not trained the model, and whether it has too few of them."
         if study.shares_total_rows:
             yield "How many rows this site evaluates, and how many it has in all."
+    if study.privacy.shares_site_gains and sends_update(study, site):
+        yield from _describe_gains(study)
     if not study.privacy.shares_site_metrics:
         return
 
@@ -158,6 +160,22 @@ def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:
         yield "Sums of the predicted risks, and the uncertainty (standard error) of the metric AUROC."
     if study.privacy.epsilon is not None:
         yield "The built-in trainer adds noise to these numbers. A custom program must add its own."
+
+
+def _describe_gains(study: Study) -> Iterator[str]:
+    metrics = ["the accuracy", "the AUROC", "the loss"]
+    if study.rounds.watch not in ("accuracy", "auroc", "loss"):
+        metrics.append(study.rounds.watch)
+    yield (
+        "Whether this site gains (site_gains). After the study, it trains the script again by itself, which takes "
+        f"about as long. It shares {', '.join(metrics[:-1])} and {metrics[-1]} of that model, of the global model, "
+        "and of its personalized model if the script has one. Its own models stay here."
+    )
+    yield (
+        "With these, its number of validation samples and of events among them, and whether a person has several. It "
+        f"shares no figures of fewer than {study.privacy.validation_minimum} samples, and no AUROC or events if a "
+        f"class has fewer than {MIN_SHARED_SAMPLES}."
+    )
 
 
 def _describe_audience(study: Study) -> Iterator[str]:

@@ -128,6 +128,11 @@ def _describe_sent(details: StudyDetails, site: NodeName) -> str:
         if sends_update(study, site) and study.trains_weights:
             named.append("update size")
         text += f" Under your name: {', '.join(named)}."
+    if study.privacy.shares_site_gains and sends_update(study, site):
+        text += (
+            " Afterwards, this site trains the script by itself, and shares under your name the metrics of that "
+            "model, the global one and any personalized one."
+        )
 
     if study.task.is_built_in:
         text = f"No rows, but {text}"

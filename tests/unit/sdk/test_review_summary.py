@@ -77,11 +77,12 @@ SHOWN = {
     "privacy.colluding": (NETWORK, 2),
     "privacy.sites": (NETWORK, ("node1", "node2", "node3")),
     "privacy.site_metrics": (NETWORK, "shared"),
+    "privacy.site_gains": (PLUGIN, "shared"),
     "privacy.mechanism": (REPORTING_SCRIPT, "dp-sgd"),
     "privacy.site_calibration": (changed(NETWORK, "privacy.site_metrics", "shared"), "shared"),
 }
 ONLY_IN_SETTINGS = {
-    "": "name trial",
+    "": "name trial amends",
     "task.": "packages requirements files",
     "training.": "learning_rate epochs batch_size proximal seed steps weight_decay adam_epsilon input_l1 schedule "
     "warmup_rounds",
