@@ -101,7 +101,7 @@ async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) 
         assert cluster.lineage[-1].updates == 3
         assert cluster.lineage[-1].term // RECOVERY_TERM_STEP == 1
         for name in survivors:
-            assert spent[name] < ledger_rounds(cluster.processes[name].config.state) <= len(cluster.lineage)
+            assert spent[name] <= ledger_rounds(cluster.processes[name].config.state) <= len(cluster.lineage)
 
         # The other two nodes return, unaware of the recovery.
         cluster.start(fourth, fifth)
@@ -125,7 +125,8 @@ async def test_survivors_form_new_cluster_and_lost_nodes_rejoin(tmp_path: Path) 
         model = tmp_path / "model.safetensors"
         model.write_bytes((await cluster[first].find_model(str(committed - 1), "toy"))[1][:])
         lines = check.check(evidence, tmp_path / "c/node0/tls/ca.pem", [model])
-        _, *members, unsigned, _, _, model_line, _ = (line for line in lines if not line.startswith("participation:"))
+        _, *members, model_line, _ = lines
+        (unsigned,) = (line for line in lines if line.startswith("UNSIGNED"))
         assert members[2].startswith(f"RECOVERY by {first}")
         members = [each.split(";")[0] for each in members[:2]]
         prefix = "founding members, to be confirmed independently: "

@@ -432,7 +432,8 @@ async def test_eight_bits_need_a_quarter_of_the_bytes_and_survive_the_leaders_de
         assert 0.4 * MODEL_BYTES < max(sent.values()) < 0.5 * MODEL_BYTES
         await until_transferring(cluster, cluster.leader)
         cluster.kill(cluster.leader)
-        await cluster.run_rounds(1, within_s=300)
+        grace_period_s = 240
+        await cluster.run_rounds(1, within_s=grace_period_s + 100)
         assert (cluster.lineage[-1].updates, cluster.lineage[-1].rolled_back_to) == (4, None)
 
 

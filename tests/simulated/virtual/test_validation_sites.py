@@ -37,8 +37,9 @@ async def test_validation_site_changes_metrics_but_not_models(tmp_path, site_met
     async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
         await wait_until_finished(cluster, "toy")
         orders = record_orders(cluster, "node3")
+        cluster.observer.training_s = lambda *_: 5.0
         await start(cluster, "node0", make_study("with", "node3", site_metrics=site_metrics))
-        await cluster.until(lambda: cluster["node0"].status().nodes["node3"].text == "is evaluating")
+        await cluster.until(lambda: cluster["node0"].status().nodes["node3"].text.startswith("is evaluating"))
         assert not cluster["node0"].status().problems
         await wait_until_finished(cluster, "with")
         assert not cluster.faults()
