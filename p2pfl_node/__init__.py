@@ -28,6 +28,7 @@ __all__ = [
     "declare_operators",
     "federate",
     "federate_trainer",
+    "federated_sum",
     "load",
     "read_features",
     "read_images",
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from appliance.common.errors import NodeGoneError, OperatorError
     from appliance.sdk.node import Node
     from appliance.site.client import RoundOverError, Site, Work, WorkHeldError
+    from appliance.site.federated_sum import federated_sum
     from appliance.site.pytorch.federated_range import federate
     from appliance.site.pytorch.federated_trainer import federate_trainer
     from appliance.site.pytorch.private_call import train_private
@@ -77,6 +79,7 @@ else:
         "declare_operators": "appliance.trainer.vision",
         "federate": "appliance.site.pytorch.federated_range",
         "federate_trainer": "appliance.site.pytorch.federated_trainer",
+        "federated_sum": "appliance.site.federated_sum",
         "load": "appliance.trainer.datasets",
         "read_features": "appliance.trainer.tabular.exported_features",
         "read_images": "appliance.trainer.images.dataset",

@@ -5,12 +5,13 @@ lose digits, because they are rounded to a multiple of 2^-250.
 """
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from appliance.aggregation.wide_ring import WORD_BYTES
+from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, to_words
 from appliance.common.errors import RemoteError
 from appliance.common.ids import compute_digest
 from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Contribution, Question, Totals, Transcript
@@ -73,5 +74,16 @@ def extend_transcript(transcript: Transcript, question: Question, total: bytes, 
     if is_integer_too_large.any() or is_float_too_large.any():
         raise RemoteError("a total is out of range")
 
-    totals = Totals(question=question.digest, integers=integers.tobytes(), floats=floats.tobytes())
+    totals = Totals(question=question.digest, integers=integers.tobytes(), floats=floats.tobytes(), call=question.call)
     return replace(transcript, sums=(*transcript.sums, totals))
+
+
+def add_contributions(transcript: Transcript, contributions: Sequence[Contribution]) -> Transcript:
+    """Append the sum of unmasked contributions that answer one question."""
+    question = contributions[0].question
+    total = b""
+    if question.size:
+        ring = WideRing(word_widths(question))
+        words = (to_words(contribution.numbers) for contribution in contributions)
+        total = ring.add(words).tobytes()
+    return extend_transcript(transcript, question, total, sites=len(contributions))

@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation import exact_sums
-from appliance.aggregation.wide_ring import WideRing, to_words
 from appliance.analysis.interface import Analysis, AnalysisError, EmptyRows, Rows
 from appliance.analysis.result import decode_tables, encode_tables
 from appliance.common.errors import OperatorError
@@ -195,14 +194,7 @@ def run_locally(
     while True:
         contributions = [run.contribute(transcript) for run in runs]
         question = _common_question(list(sites), contributions)
-
-        total = b""
-        if question.size:
-            ring = WideRing(exact_sums.word_widths(question))
-            words = (to_words(contribution.numbers) for contribution in contributions)
-            total = ring.add(words).tobytes()
-
-        transcript = exact_sums.extend_transcript(transcript, question, total, sites=len(runs))
+        transcript = exact_sums.add_contributions(transcript, contributions)
         if question.is_final:
             return transcript, question.error
 

@@ -111,6 +111,7 @@ STORED_PATHS = (
     StoredPath("trainer/analyses/*.json", "the rows of an analysis", Keep(rows_record_version)),
     StoredPath("trainer/analyses/sketches/*/*", "an analysis's sketches, their key, and what was compared", Keep()),
     StoredPath("trainer/analyses/sent-results/*", "the rows behind each sent result", Merge(merge_sent_results)),
+    StoredPath("trainer/analyses/summed-data/*/*", "a state of a dataset that a study has summed", Keep()),
     StoredPath("trainer/analyses/variants/*/*", "a variant that has run, or its original's data", Keep()),
     StoredPath(
         "trainer/analyses/data-revisions/*+tables", "the sizes of complete exports", Keep(tables_record_version)

@@ -13,6 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.drafting.bundle_selection import Selection, select_files
 from appliance.drafting.draft import Draft, short_path
+from appliance.drafting.imported_modules import find_use_of
 from appliance.drafting.outside_files import advise_on_outside_files
 from appliance.drafting.study_edits import with_keys
 from appliance.drafting.study_text import Target, pair, render, render_script, render_script_arguments
@@ -30,6 +31,7 @@ from appliance.study_setup.study_file import load_study, parse_study
 from appliance.system.files import state_errors
 from appliance.task_types.registry import task_type
 
+_SUMS_NOTE = {"sums": "the script calls federated_sum"}
 _CODE_KEY_COMMENT = re.compile(r"(?m)^# Remove the key code .*\n")
 
 
@@ -143,9 +145,17 @@ def with_bundle(draft: Draft, selection: Selection, source: Path | None) -> Draf
     report += [("", path) for path in bundle.paths]
     report += selection.report
 
+    text = _pin(draft.text, bundle)
+    task = parse_study(text, Path()).task
+    if task.name == SCRIPT_TASK:
+        path = find_use_of("federated_sum", str(task.options.get("script")), files)
+        text = with_keys(text, "task", {"sums": bool(path) or task.sums or None}, _SUMS_NOTE)
+        if path:
+            report.append(("sums", f"{path} calls federated_sum; all members get its exact totals"))
+
     return dataclasses.replace(
         draft,
-        text=_pin(draft.text, bundle),
+        text=text,
         report=report,
         warnings=[*draft.warnings, *selection.warnings],
         bundle=bundle,

@@ -1591,6 +1591,8 @@ class Audit:
 
         self._sites: set[str] = set(self.study.get("privacy", {}).get("sites", ()))
         self._sums = 0
+        self._summing_site = ""  # the starting site, until the sums of the study's script have given an initial model
+        self._script_sums: list[Json] = []
         self._stop_reason = ""
         self._first_sites: set[str] = set()
         self._outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -1647,11 +1649,60 @@ class Audit:
                 self._on_data_report(index, request, deadline, voters=history.at(index).names)
             elif request_type in ("AmendStudy", "SetAmendment"):
                 self._on_amendment(index, request, deadline, voters=history.at(index).names)
+            elif request_type == "BeginTraining":
+                self._on_training_start(index, request, deadline)
             else:
                 self._on_request(index, request, deadline)
         else:
             require(f"entry {index} is neither a request nor a model", ok=entry["type"] == "GlobalModel")
-            self._on_version(entry, voters=history.at(index).names)
+            if self._summing_site:
+                self._on_script_sum(index, entry)
+            else:
+                self._on_version(entry, voters=history.at(index).names)
+
+    def _on_script_sum(self, index: int, model: Json) -> None:
+        """Verify a version of the sums that precede the training of a script that calls ``federated_sum``."""
+        require(f"entry {index} belongs to another study", ok=model.get("study_digest") == self.digest)
+        if not model["updates"]:
+            return
+
+        require(f"entry {index} is no masked sum", ok=bool(model.get("roster")) and "question" in model)
+        approvals = len(self._ever_approved)
+        require(f"entry {index} sums more sites than have approved the study", ok=model["updates"] <= approvals)
+        self._script_sums.append(model)
+
+    def _on_training_start(self, index: int, request: Json, deadline: float) -> None:
+        """Apply the initial model that the starting site has created from the totals of its script's sums."""
+        change = request["change"]
+        require(f"entry {index} belongs to another study", ok=change["digest"] == self.digest)
+        if not self._is_anchored and not self._initial_models:
+            return
+        require(f"entry {index}: the study's signed start is missing; {_MERGE_REMEDY}", ok=self._summing_site)
+        require(f"entry {index} is not signed by the starting site", ok=request["by"] == self._summing_site)
+
+        sums = change["first"]["sums"]
+        last = self._script_sums[-1] if self._script_sums else {}
+        has_ended = last.get("digest") == sums["digest"] and last["question"].get("is_final")
+        require(f"entry {index}: the signed sums of the script are missing; {_MERGE_REMEDY}", ok=has_ended)
+        for site in sums["sites"]:
+            require(f"entry {index}: the approval of {site} is missing", ok=site in self._ever_approved)
+        has_same_sites = all(model["updates"] == len(sums["sites"]) for model in self._script_sums)
+        require(f"entry {index}: a sum of the script is over other sites", ok=has_same_sites)
+
+        self._initial_models[:] = [change["first"]]
+        self._summing_site = ""
+        self.stale_signers.add((request["by"], deadline))
+
+    def script_sum_lines(self) -> Iterator[str]:
+        """Yield what the study's script has summed before its loop."""
+        for model in self._script_sums:
+            if call := model["question"].get("call"):
+                yield f"federated_sum over {model['updates']} sites: {call}"
+
+        if self._summing_site and not self._stop_reason:
+            yield "UNFINISHED: the sums of the script have given no initial model"
+        elif self._initial_models and (sums := self._initial_models[0].get("sums")):
+            yield f"the script has the totals of {', '.join(sums['sites'])}: {sums['digest']}"
 
     def _on_request(self, index: int, request: Json, deadline: float) -> None:
         """Apply a site's request to start, approve, refuse or stop the study. ``deadline`` belongs to its key."""
@@ -1680,6 +1731,8 @@ class Audit:
         if is_start:
             self._initial_models.append(change["first"])
             self._first_sites = set(self._sites or change.get("members", ()))
+            if self.study.get("task", {}).get("sums") and "sums" not in change["first"]:
+                self._summing_site = site
 
         approves = is_start or change["approves"]  # starting a study implies approving it
         digest = self.digest if is_start else change["digest"]
@@ -2251,6 +2304,7 @@ def _report_lines(
     yield from (label + line for line in chain.lines())
     yield from (label + line for line in audit.term_lines)
     yield from audit.data_lines()
+    yield from (label + line for line in audit.script_sum_lines())
     yield from _version_lines(audit, lineage, label)
 
     results = {header["result"] for header in headers if "result" in header}

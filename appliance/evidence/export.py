@@ -24,11 +24,13 @@ from appliance.protocol.members import MemberRecord, member_fingerprint
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import (
     AmendStudy,
+    BeginTraining,
     ReportData,
     SetAmendment,
     SetApproval,
     SetStudyState,
     SiteRequest,
+    StartStudy,
 )
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
@@ -197,6 +199,7 @@ class _Export:
         self._decided: dict[tuple[Digest, NodeName], bool] = {}
         self._refusing: set[NodeName] = set()
         self._seen_requests: set[RequestId] = set()
+        self._is_summing = False
         self._previous: GlobalModel | None = None
         self._unsigned_versions: list[GlobalModel] = []
 
@@ -261,11 +264,16 @@ class _Export:
         if self._request.end is not None and index >= self._request.end:
             return False
         if isinstance(payload, GlobalModel):
-            return self._add_version(payload)
+            return self._add_sum(payload) if self._is_summing else self._add_version(payload)
 
         change = payload.change
+        if index == self._start_index and isinstance(change, StartStudy):
+            self._is_summing = bool(change.study.task.sums) and not change.first.sums
+        if isinstance(change, BeginTraining):
+            self._is_summing = False
+            return self._is_own_digest(change.digest)
         if isinstance(change, SetStudyState):
-            return not self._request.study.kind.has_model
+            return self._is_summing or not self._request.study.kind.has_model
         if isinstance(change, ReportData | SetAmendment):
             return self._is_own_digest(change.digest)
 
@@ -282,6 +290,10 @@ class _Export:
         else:
             return False
         return True
+
+    def _add_sum(self, model: GlobalModel) -> bool:
+        """Return whether a version belongs to the sums of the study's script. Nodes have dropped their lineage."""
+        return model.study_digest == self._digest
 
     def _is_own_digest(self, digest: Digest) -> bool:
         return digest == self._digest or digest in self._amendments

@@ -31,6 +31,7 @@ from appliance.protocol.operator_requests import (
     AddMember,
     AdmitMember,
     AmendStudy,
+    BeginTraining,
     Demote,
     Promote,
     RemoveMember,
@@ -128,7 +129,7 @@ def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
     match request.change:
         case StartStudy(study) | AmendStudy(study):
             return AuditedEntry(study=study.name, payload=request, at=payload.at)
-        case SetApproval(name) | ReportData(name) | SetAmendment(name):
+        case SetApproval(name) | ReportData(name) | SetAmendment(name) | BeginTraining(name):
             return AuditedEntry(study=name, payload=request, at=payload.at)
         case SetStudyState(name, differing=differing) if differing:
             return AuditedEntry(study=name, payload=request, at=payload.at)

@@ -7,6 +7,7 @@ from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.archival import ArchivedStudy
 from appliance.federation.studies.provenance import epsilon_note
 from appliance.federation.studies.state import Origin
+from appliance.node.status.analysis_view import as_training
 from appliance.node.status.data_views import with_data
 from appliance.node.status.model_views import evaluation_view, model_view
 from appliance.node.status.privacy_views import guarantee_view, spent_epsilon
@@ -88,4 +89,4 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         revision=len(state.revisions),
         participation=site_participation(state, sites, history) if has_model else {},
     )
-    return with_data(view, state)
+    return as_training(view, state) if state.study.is_summing else with_data(view, state)

@@ -48,6 +48,7 @@ from appliance.node.status.study_views import displayed_origins
 from appliance.node.study_amendment import StudyAmender
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
+from appliance.node.training_start import TrainingStarter
 from appliance.node.variant_approver import VariantApprover
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.failure_reports import ReleasedTraceback
@@ -106,6 +107,7 @@ class Backend:
         self._services = services
         self._dispatcher = dispatcher
         self._study_starter = study_starter
+        self._training_starter = TrainingStarter(dispatcher.context, study_starter, dispatcher.handlers.requests)
         self._amender = StudyAmender(dispatcher.context, study_starter, dispatcher.handlers.requests)
         self._variants = variants
         self._proposals = proposals
@@ -223,7 +225,7 @@ class Backend:
     def _get_model_lineage(self, study: StudyName | None) -> Lineage:
         """Return a study's lineage, but reject an analysis: its versions hold totals, which can have counts of 1."""
         state = self._get_state(study)
-        if state is None:
+        if state is None or state.study.is_summing:
             return Lineage()
 
         if not state.study.kind.has_model:
@@ -444,7 +446,7 @@ class Backend:
             cluster=self._config.cluster.name,
             study=state.revisions[0].study,
             started=(state.started_by, state.started_at),
-            lineage=state.lineage.entries,
+            lineage=() if state.study.is_summing else state.lineage.entries,
             sites=dict(state.approvals),
             membership=report_membership(self._core.studies),
             certificates=self._services.signer.certificates,

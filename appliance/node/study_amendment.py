@@ -71,7 +71,7 @@ class StudyAmender(Handler):
             raise OperatorError(f"this node has not received the latest model of {amended.name}", remedy="try again")
         self._starter.pin(head, pins)
 
-        tried = await self._starter.create_initial_model(amended, base=head, source=head)
+        tried = await self._starter.create_initial_model(amended, base=head, source=head, sums=current.sums)
         self._starter.pin(tried.digest, pins)
         if difference := await asyncio.to_thread(self._compare, head, tried.digest):
             raise OperatorError(f"the amended code does not fit the study's model: {difference}", remedy=_NEW_STUDY)

@@ -17,6 +17,7 @@ from appliance.protocol.approval_terms import AllowedArguments, Original
 from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.settings import Data
 from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.transcript import Transcript
 
 POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 5.0
@@ -89,7 +90,7 @@ class VariantApprover(Handler):
             name = state.study.name
             original = state.terms_of(node).variant_of
             if original is not None and state.approvals.get(node):
-                if self._has_withdrawn(original, state.study):
+                if self._has_withdrawn(original, state.study.as_approved):
                     note = f"the approval of the variants of {original.study} has ended"
                     yield SetApproval(study=name, digest=state.digest, approves=False, variant_of=original, note=note)
             elif original := self.coverage_of(state).original:
@@ -117,7 +118,7 @@ class VariantApprover(Handler):
         """Return the coverage of a study that has started. It is empty unless the study waits for this site."""
         if state.state == "finished" or not state.undecided_sites([self._core.node]):
             return Coverage()
-        return self.find_coverage(state.study, state.started_by, state.initial)
+        return self.find_coverage(state.study.as_approved, state.started_by, state.initial)
 
     def find_coverage(self, study: Study, proposer: NodeName, initial: InitialModel | None) -> Coverage:
         """Find an approval that covers a study. ``initial`` is None if the initial model is not created yet."""
@@ -203,8 +204,11 @@ class VariantApprover(Handler):
         if approval is None:
             return f"this site lacks the approval's file; {remedy}"
 
-        approved_start = approval.proposer, approval.started_at, approval.initial_model
-        if approved_start != (original.started_by, original.started_at, original.initial.digest):
+        initial_models = [original.initial.digest]
+        if original.study.task.sums:  # it may have been approved before its sums
+            initial_models.append(Transcript(study=original.digest).digest)
+        is_same_start = (approval.proposer, approval.started_at) == (original.started_by, original.started_at)
+        if not is_same_start or approval.initial_model not in initial_models:
             return f"the approval's file belongs to a deleted study; {remedy}"
         if approval.allowed_arguments != terms.allowed_arguments:
             return f"the approval's file allows other arguments; {remedy}"

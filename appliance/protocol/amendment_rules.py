@@ -18,6 +18,8 @@ _SCRIPT_OPTIONS = ("script", "arguments")
 
 def find_unamendable_error(study: Study) -> str:
     """Return why a study of this kind can't be amended; otherwise an empty string."""
+    if study.is_summing:
+        return "a study can't be amended before the sums of its script have ended; stop it, and start a new one"
     if not study.kind.has_model:
         return "an analysis can't be amended, because its sums must keep their sites and rows; start a new one"
     if study.privacy.epsilon is not None:
@@ -53,6 +55,9 @@ def find_change_error(current: Study, amended: Study) -> str:
         return "privacy.sites: an amendment can't open a study to all members"
     if amends.reset and not has_bundled_script(current):
         return "only a bundled script has kept state to reset"
+
+    if bool(amended.task.sums) != bool(current.task.sums):
+        return "an amendment can't add or remove federated_sum, because a study sums only once; start a new study"
 
     if key := _find_other_change(current, amended):
         return f"{key}: an amendment can't change this; start a new study from this one's model"

@@ -13,6 +13,7 @@ from appliance.protocol.members import MemberRecord
 from appliance.protocol.model_metadata import WallTime
 from appliance.protocol.settings import Host, Member, Port
 from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.transcript import Question
 
 
 class _Request(Struct, frozen=True, forbid_unknown_fields=True, tag=True):
@@ -32,6 +33,14 @@ class StartStudy(_Request, frozen=True, tag="StartStudy"):
     first: InitialModel
     members: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     variant_of: Original | UnsetType = UNSET
+
+
+class BeginTraining(_Request, frozen=True, tag="BeginTraining"):
+    """Give a study whose script's sums have ended its initial model. ``digest`` is the study's. From protocol 8."""
+
+    name: StudyName
+    digest: Digest
+    first: InitialModel
 
 
 class AmendStudy(_Request, frozen=True, tag="AmendStudy"):
@@ -92,6 +101,8 @@ class SetStudyState(_Request, frozen=True, tag="Steer"):
         digest: the study's digest, because a name can be reused. From protocol 3.
         spent: set if a node stops a private script's study because these sites have spent their privacy budgets.
         stepless: set if a node pauses a study because it needs these sites, whose training takes no step.
+        questions: with ``differing``, two sites whose calls of ``federated_sum`` differ, with their questions.
+        lacks_model: set if the starting node pauses a study because it can't create the initial model from the totals.
     """
 
     study: StudyName
@@ -100,6 +111,8 @@ class SetStudyState(_Request, frozen=True, tag="Steer"):
     digest: Digest | UnsetType = UNSET
     spent: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     stepless: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+    questions: Annotated[dict[NodeName, Question], Meta(min_length=2, max_length=2)] | UnsetType = UNSET
+    lacks_model: Literal[True] | UnsetType = UNSET
 
 
 class RemoveMember(_Request, frozen=True, omit_defaults=True, tag="RemoveMember"):
@@ -205,6 +218,7 @@ class AcceptProtocol(_Request, frozen=True, tag="AcceptProtocol"):
 
 Change = (
     StartStudy
+    | BeginTraining
     | AmendStudy
     | SetAmendment
     | SetApproval
@@ -330,6 +344,7 @@ class Finalize(_Request, frozen=True, tag="Finalize"):
 
 Request = (
     StartStudy
+    | BeginTraining
     | AmendStudy
     | SetAmendment
     | SetApproval

@@ -387,6 +387,7 @@ class TaskSettings(Section, frozen=True):
         bundle: the digest of the code that the study carries (``appliance.protocol.bundle``), instead of ``code``.
         requirements: the packages that the code needs, each with the author's version, a range, or "" for any. Unlike
             with ``packages``, a site that has another version still takes part.
+        sums: true if the script calls ``federated_sum``, so that the study sums before it trains.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=200)] = "ann"
@@ -398,6 +399,7 @@ class TaskSettings(Section, frozen=True):
     kind: Literal["analysis"] | UnsetType = UNSET
     bundle: Digest | UnsetType = UNSET
     requirements: dict[str, str] | UnsetType = UNSET
+    sums: bool | UnsetType = UNSET
 
     @property
     def is_built_in(self) -> bool:

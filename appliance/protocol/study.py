@@ -96,6 +96,16 @@ class Study(Section, frozen=True, dict=True):
         return BOOSTING if self.task.has_trees else TRAINING
 
     @property
+    def is_summing(self) -> bool:
+        """Whether these are the derived settings of a script's sums (``SummingStudy``)."""
+        return False
+
+    @property
+    def as_approved(self) -> "Study":
+        """The settings that the digest covers, which are the ones to store, send and show."""
+        return self
+
+    @property
     def computes_last_layer(self) -> bool:
         """Whether the first rounds compute the last layer from summed statistics. An initial model keeps its own."""
         return self.task.has_lda_layer and self.initial is None
@@ -232,6 +242,14 @@ class Study(Section, frozen=True, dict=True):
         return max(quorum, self.aggregation.min_updates, self.privacy.min_updates)
 
 
+class RecordedSums(Struct, frozen=True, forbid_unknown_fields=True):
+    """The totals of a script's calls of ``federated_sum``: their transcript's digest, their sites and their number."""
+
+    digest: Digest
+    sites: Annotated[tuple[NodeName, ...], Meta(max_length=1000)]
+    count: Annotated[int, Meta(ge=0, le=1000)]
+
+
 class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     """Metadata of a study's initial model, which the site that starts the study creates.
 
@@ -250,6 +268,9 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
             4), or a bundled program has not declared that it keeps its state (from protocol 8). Otherwise unset.
         has_column_counts: true, and otherwise unset, if the statistics round adds up noisy counts instead of sums
             (``appliance.aggregation.column_counts``). From protocol 4.
+        sums: the totals that the script gets. A study with ``task.sums`` that starts without them sums first, and its
+            ``digest`` is that of an empty transcript until ``BeginTraining``. From protocol 8.
+        base: until then, the digest of the model that ``Study.initial`` names.
     """
 
     digest: Digest
@@ -264,6 +285,8 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     bundle: Digest | UnsetType = UNSET
     has_own_loop: bool | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
+    sums: RecordedSums | UnsetType = UNSET
+    base: Digest | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

@@ -180,8 +180,20 @@ def _task_errors(study: Study, protocol: int) -> Iterator[str]:
         yield from _lda_errors(study)
     if study.task.bundle:
         yield from _bundle_errors(study)
+    if study.task.sums:
+        yield from _sum_errors(study)
     if error := find_requirements_error(study.task):
         yield error
+
+
+def _sum_errors(study: Study) -> Iterator[str]:
+    if study.task.name != SCRIPT_TASK or study.is_trial:
+        yield "task.sums: applies only to a script, and not to a trial; remove this key"
+    if study.privacy.epsilon is not None:
+        yield (
+            "task.sums: federated_sum is not available in a private study, because its totals have no noise; use "
+            "public constants instead"
+        )
 
 
 def _site_errors(study: Study) -> Iterator[str]:

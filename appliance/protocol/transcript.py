@@ -3,6 +3,7 @@
 Each version of an analysis is a whole transcript, so it is stored, replicated and retained like a model.
 """
 
+from collections.abc import Mapping
 from typing import Annotated
 
 import msgspec
@@ -15,7 +16,10 @@ MAX_SUMS = 220
 """A plug-in may yield 200 times. The other sums compare its rows with those of earlier studies."""
 MAX_QUESTION_BYTES = 8 * 2**20
 MAX_TRANSCRIPT_BYTES = 32 * 2**20
+MAX_ENCODED_TRANSCRIPT_BYTES = MAX_TRANSCRIPT_BYTES + 2**20
+"""A script's transcript also has the questions of its sums."""
 MAX_ERROR_LENGTH = 600
+MAX_CALL_LENGTH = 300
 INTEGER_BYTES = 8
 """The width of an integer in a masked sum (``appliance.aggregation.exact_sums``)."""
 FLOAT_BYTES = 64
@@ -33,6 +37,7 @@ class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         integers, floats: the length of a contribution, in which the integers come first.
         is_final: whether the analysis has ended.
         error: the reason why the analysis, or a part of it, has failed. It follows from the totals alone.
+        call: the names, types and shapes in a script's call of ``federated_sum``, for people.
     """
 
     digest: Digest
@@ -40,6 +45,7 @@ class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     floats: Annotated[int, Meta(ge=0, le=MAX_QUESTION_BYTES)] = 0
     is_final: bool = False
     error: Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)] = ""
+    call: Annotated[str, Meta(max_length=MAX_CALL_LENGTH)] = ""
 
     def __post_init__(self) -> None:
         if self.size > MAX_QUESTION_BYTES:
@@ -49,13 +55,31 @@ class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
             has_misplaced_field = self.floats != 0  # the result is summed as integers
         else:
             has_misplaced_field = self.error != ""  # only the final question reports a failure
-        if has_misplaced_field or not self.error.isprintable():
+        if has_misplaced_field or not self.error.isprintable() or not self.call.isprintable():
             raise ValueError("the question is malformed")
 
     @property
     def size(self) -> int:
         """The length of a contribution's numbers, in bytes."""
         return INTEGER_BYTES * self.integers + FLOAT_BYTES * self.floats
+
+
+def select_differing(questions: Mapping[str, Question], site: str) -> dict[str, Question]:
+    """Return a site's question, and that of the first site that asks another."""
+    other = min(name for name, question in questions.items() if question != questions[site])
+    return {site: questions[site], other: questions[other]}
+
+
+def describe_differing_calls(questions: Mapping[str, Question]) -> str:
+    """Describe the differing questions of sites that run a script. The text enters the replicated state."""
+    calls = []
+    for site, question in sorted(questions.items()):
+        calls.append(f"{site} makes no further call" if question.is_final else f"{site} sums {question.call}")
+
+    remedy = "give every site the same calls, names, shapes and types"
+    if len({question.call for question in questions.values()}) == 1:
+        remedy = "their labels differ, so reindex them to one list"
+    return f"the calls of federated_sum differ: {', but '.join(calls)}; {remedy}"
 
 
 class Contribution(Struct, frozen=True, forbid_unknown_fields=True):
@@ -78,12 +102,13 @@ class Contribution(Struct, frozen=True, forbid_unknown_fields=True):
         return decode_with(msgspec.msgpack.Decoder(cls), content, reason)
 
 
-class Totals(Struct, frozen=True, forbid_unknown_fields=True):
-    """The result of one sum: its ``Question.digest``, and the totals as little-endian int64 and float64."""
+class Totals(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The result of one sum: its question's ``digest`` and ``call``, and little-endian int64 and float64 totals."""
 
     question: Digest
     integers: bytes
     floats: bytes
+    call: str = ""
 
 
 class Transcript(Struct, frozen=True, forbid_unknown_fields=True):

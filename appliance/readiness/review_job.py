@@ -47,6 +47,8 @@ class Readiness(Struct, frozen=True):
     """See ``DryRun``."""
     usage: list[TableUsage] = []
     has_column_warnings: bool = False
+    earlier_sums: list[str] = []
+    """If the study's script sums the dataset: the studies that have summed another state of it."""
 
 
 class ReviewJob(Job[Readiness], frozen=True):
@@ -107,7 +109,16 @@ class ReviewJob(Job[Readiness], frozen=True):
             repeated_persons=run.repeated_persons,
             usage=usage,
             has_column_warnings=any(isinstance(line, WarningLine) for line in columns),
+            earlier_sums=self._find_earlier_sums(),
         )
+
+    def _find_earlier_sums(self) -> list[str]:
+        from appliance.trainer.programs.summed_data import find_earlier_sums
+
+        data = self.config.data.get(self.study.task.data)
+        if not self.study.task.sums or data is None:
+            return []
+        return find_earlier_sums(trainer_dir(self.config), self.study, data)
 
     def _assess(self) -> "Assessment":
         from appliance.readiness.assessment import Assessment, assess_readiness

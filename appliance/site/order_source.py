@@ -8,7 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from appliance.common.errors import NodeGoneError
+from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Connection, RoundOverError
+from appliance.site.summing import end_sums, require_all_sums
 from appliance.site.work import Work
 
 STUDY_VARIABLE = "P2PFL_STUDY"
@@ -25,6 +27,7 @@ _ANALYSIS_REASON = (
 _BUNDLE_REASON = (
     "the study carries its own code, and this site runs another training program; stop that, and run p2pfl-node trainer"
 )
+_SUMS_REASON = f"the study has task.sums, so it needs a run of its script that is free, and has {STUDY_VARIABLE}"
 _PRIVATE_REASON = (
     "the study has privacy.mechanism, so its script must call train_private in a loop over federate; Site.work and "
     "federate_trainer add no noise"
@@ -71,10 +74,21 @@ class OrderSource:
         Blocks until there is work, also while the node is not running.
         """
         while order := self.node.wait_for(self._poll_until_end):
-            is_rejected = self.reject_if_unsupported(self.node, order)
-            if not is_rejected:
+            is_answered = self._answer_sums(order) or self.reject_if_unsupported(self.node, order)
+            if not is_answered:
                 return order
         return {}
+
+    def _answer_sums(self, order: Mapping[str, Any]) -> bool:
+        """Tell the node that this program has made all its calls of ``federated_sum``, if it asks for another."""
+        if not order["study"].get("task", {}).get("sums") or order["study"]["name"] != self.study:
+            return False
+        with contextlib.suppress(NodeGoneError):  # the node asks again
+            if order.get("is_summing"):
+                end_sums(self.node, order)
+            elif order["kind"] == INITIAL_MODEL and "amends" in order["study"]:
+                require_all_sums(self.node, order)
+        return bool(order.get("is_summing"))
 
     def poll(self, node: Connection, timeout_s: float | None = None, *, is_busy: bool = False) -> dict[str, Any] | None:
         """Return a work order, or None if the long poll ends without one. A busy program gets no training."""
@@ -92,6 +106,8 @@ class OrderSource:
             reason = _ANALYSIS_REASON
         elif not self.study and "bundle" in task:
             reason = _BUNDLE_REASON
+        elif order.get("is_summing"):
+            reason = _SUMS_REASON
         elif "mechanism" in order["study"].get("privacy", {}) and not self._trains_privately:
             reason = _PRIVATE_REASON
         else:

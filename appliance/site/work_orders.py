@@ -117,6 +117,8 @@ class WorkOrder(Struct, frozen=True):
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
+        is_summing: set in the site API if the order belongs to the sums of the study's script (``SummingStudy``).
+        totals: with ``first``, the digest of the transcript that ``federated_sum`` reads.
         protocol: always this release's protocol version. The site API documents it.
     """
 
@@ -143,6 +145,8 @@ class WorkOrder(Struct, frozen=True):
     variant_of: Digest | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
+    is_summing: bool | UnsetType = UNSET
+    totals: Digest | UnsetType = UNSET
     protocol: int = PROTOCOL_VERSION
 
 

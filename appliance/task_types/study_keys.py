@@ -145,6 +145,7 @@ STUDY_KEYS: KeyRules = {
     "task.options": ALWAYS_APPLIES,
     "task.kind": ALWAYS_APPLIES,
     "task.bundle": ALWAYS_APPLIES,
+    "task.sums": ALWAYS_APPLIES,
     "training.learning_rate": (NEEDS_TRAINING,),
     "training.epochs": (NEEDS_TRAINING,),
     "training.batch_size": ALWAYS_APPLIES,  # it also applies to evaluation

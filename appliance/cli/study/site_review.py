@@ -18,6 +18,7 @@ from appliance.readiness.request import StudyStart
 from appliance.readiness.review_job import Readiness, ReviewJob
 from appliance.sdk.client import NodeApi
 from appliance.sdk.review.sites import may_have_contributed
+from appliance.sdk.review.sums import describe_changed_data
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
@@ -72,7 +73,7 @@ def review_site(
     else:
         missing += found.doubtful_packages
 
-    unusual = [found.repeated_persons]
+    unusual = [describe_changed_data(found.earlier_sums), found.repeated_persons]
     if study_config != config:
         unusual.append(describe_exemption(study, config.data))
     if Approvals.of_node(file, config.studies).read_allowed_difference(study):

@@ -282,6 +282,8 @@ def follow_study(api: NodeApi, name: StudyName) -> StudyView:
 
     if not view.kind.has_model:
         _require_analysis_result(view)
+    if view.is_summing:
+        raise OperatorError(f"the study {name} has ended before its first round: {view.cause}")
     _print_outcome(api, view)
     if view.server_app == "failed":
         raise OperatorError(f"the ServerApp of {name} did not follow it to its end")

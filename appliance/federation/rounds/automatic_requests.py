@@ -3,6 +3,8 @@
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Set
 
+from msgspec.structs import replace
+
 from appliance.common.ids import Digest, Monotonic, NodeName, StudyName
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.actions import SubmitRequest
@@ -18,6 +20,7 @@ from appliance.protocol.operator_requests import (
     SetApproval,
     SetStudyState,
 )
+from appliance.protocol.transcript import select_differing
 
 SPENT_DELAY_S = 15.0
 """The time before a spent budget ends a study, in which the other sites can report theirs."""
@@ -132,12 +135,16 @@ class DisagreementReporter:
             if round_.questions and round_.plan.head is not None:
                 differing = round_.differing_sites(round_.plan.required_cohort(members) or ())
                 if differing:
-                    return self._request_stop(round_.plan.head, differing, now)
+                    return self._request_stop(round_, round_.plan.head, differing, now)
         return []
 
-    def _request_stop(self, head: GlobalModel, differing: tuple[NodeName, ...], now: Monotonic) -> list[SubmitRequest]:
+    def _request_stop(
+        self, round_: RoundParticipation, head: GlobalModel, differing: tuple[NodeName, ...], now: Monotonic
+    ) -> list[SubmitRequest]:
         request_id = derive_request_id(f"{self._node} {head.digest} {head.round} stop")
         change = SetStudyState(study=head.study, to="stop", differing=differing)
+        if round_.plan.study.is_summing:
+            change = replace(change, questions=select_differing(round_.questions, differing[0]))
         if not self._retry.try_attempt(request_id, now):
             return []
         return [SubmitRequest(id=request_id, change=change)]

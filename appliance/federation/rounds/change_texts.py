@@ -7,6 +7,7 @@ from appliance.protocol.operator_requests import (
     AdmitMember,
     AmendStudy,
     AuthorizeRollback,
+    BeginTraining,
     CommittedChange,
     Demote,
     Promote,
@@ -25,6 +26,8 @@ def describe_change(entry: CommittedChange) -> str:  # noqa: PLR0912 - one case 
     match entry.change:
         case StartStudy(study=study):
             return f"{entry.by} starts the study {study.name}"
+        case BeginTraining(name=name):
+            return f"{entry.by} has created the initial model of the study {name}"
         case AmendStudy(study=study):
             return f"{entry.by} proposes revision {study.revision} of the study {study.name}"
         case SetAmendment(name=name, to=to):

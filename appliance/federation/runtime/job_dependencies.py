@@ -14,6 +14,7 @@ from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem, SitePrograms
+from appliance.site.script_sums import ScriptSums
 from appliance.site.work_orders import (
     Assignment,
     FollowedStudy,
@@ -43,6 +44,7 @@ class StudyCode(NamedTuple):
     read_bundle: Callable[[Digest], Bundle]
     list_server_apps: Callable[[], list[FollowedStudy]]
     on_outcome: Callable[[ServerAppOutcome], Awaitable[None]]
+    find_sums: Callable[[StudyName], ScriptSums]
 
 
 class FailedWork(NamedTuple):

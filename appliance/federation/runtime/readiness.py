@@ -115,7 +115,7 @@ class Readiness:
         self._polled_at = now
         orders = []
         for study in self.relevant_studies():
-            is_working = work is not None and work.study == study.order.study
+            is_working = work is not None and work.study.as_approved == study.order.study
             is_due = study.has_failed_work or (now >= study.due_at and not study.is_finished)
             if is_working or not is_due or not study.needs_dry_run:
                 continue

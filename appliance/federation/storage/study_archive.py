@@ -103,6 +103,8 @@ class StudyArchive:
         if not digests and self._node not in state.approvals:
             return False  # such as a study that ended before this site joined
         digests.update(revision.initial.bundle for revision in state.revisions if revision.initial.bundle)
+        if state.initial.sums:
+            digests.add(state.initial.sums.digest)
 
         path = self._directory / key
         models = ModelStore(path)

@@ -25,7 +25,7 @@ class StudyIndex:
         finished: the other studies, in that order.
         with_variants: the studies whose variants a site has approved, at present or earlier, in that order.
         with_amendments: the studies that have a pending amendment, in that order.
-        bundles: the digests of the archives with the studies' code.
+        bundles: the digests of the archives with the studies' code, and of their scripts' totals.
         finished_bases: the latest model of each finished study, or else its initial model.
         unused_initials: the initial models of the studies that finished before they committed a model.
         finished_model_bytes: the size of the largest initial model of a finished study that has committed a model.
@@ -77,8 +77,11 @@ class StudyIndex:
 
 
 def _find_archives(state: StudyState) -> list[Digest]:
-    """Return the archives with the code of a study's revisions, and of its pending amendment."""
-    return [revision.initial.bundle for revision in state.revisions_and_amendment if revision.initial.bundle]
+    """Return the archives with the code of a study's revisions and of its pending amendment, and its totals."""
+    archives = [revision.initial.bundle for revision in state.revisions_and_amendment if revision.initial.bundle]
+    if state.initial.sums:
+        archives.append(state.initial.sums.digest)
+    return archives
 
 
 def _has_variant_terms(state: StudyState) -> bool:

@@ -13,6 +13,8 @@ def retained_models(studies: Studies, policy: Models) -> frozenset[Digest]:
         digests.add(studies.masked_sum.digest)
 
     for state in studies.unfinished():
+        if state.initial.base:
+            digests.add(state.initial.base)
         if state.lineage.head is None:
             digests.add(state.initial.digest)
         else:

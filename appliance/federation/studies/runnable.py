@@ -29,7 +29,7 @@ def missing_approvals(state: StudyState, members: Collection[NodeName]) -> int:
 
 def is_runnable(studies: Studies, state: StudyState, members: Collection[NodeName]) -> bool:
     """Return whether a study is open and approved, and awaits no site's agreement to a repeated sum."""
-    if state.state != "open" or missing_approvals(state, members):
+    if state.state != "open" or state.awaits_initial_model or missing_approvals(state, members):
         return False
     return not studies.awaits_agreement(state, members)
 

@@ -40,7 +40,7 @@ class StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def from_state(cls, state: StudyState) -> "StudySnapshot":
         snapshot = cls(
-            study=state.study,
+            study=state.study.as_approved,
             first=state.initial,
             by=state.started_by,
             at=state.started_at,

@@ -37,6 +37,7 @@ from appliance.protocol.settings import Models
 from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_compression_error
+from appliance.protocol.summing_study import SummingStudy
 from appliance.protocol.transcript import Question
 
 State = Literal["open", "paused", "finished"]
@@ -142,6 +143,7 @@ class StudyState:
 
     Attributes:
         started_by, started_at: the site that started the study, and the leader's wall time at that moment.
+        study: its current settings; a ``SummingStudy`` until the sums of its script have given an initial model.
         approvals: the sites that have approved the study (True) or refused it (False).
         state_reason: the reason why the study is paused or finished.
         cohorts: with secure aggregation, the sites whose updates were summed, keyed by the digest of the round's base
@@ -168,6 +170,9 @@ class StudyState:
     digest: Digest = field(init=False)
 
     def __post_init__(self, models: Iterable[GlobalModel], saved: SavedLineage | None) -> None:
+        if self.study.task.sums and self.initial.sums is UNSET:
+            self.study = SummingStudy.derive(self.study.as_approved, self.progress.members)
+
         untrained_rounds = self.study.kind.untrained_rounds
         if self.has_statistics_round:
             untrained_rounds += 1
@@ -184,6 +189,11 @@ class StudyState:
         return start_id(self.study.first_digest, self.started_at)
 
     @property
+    def awaits_initial_model(self) -> bool:
+        """Whether the sums of the study's script have ended, and its training has yet to begin."""
+        return self.study.is_summing and self.progress.analysis.has_result and self.state != "finished"
+
+    @property
     def amendment(self) -> Amendment | None:
         """The amendment that has been proposed, and has not taken effect."""
         return self.progress.amendments.pending
@@ -193,7 +203,8 @@ class StudyState:
         """The settings that the study has had, oldest first, including the current ones."""
         if revisions := self.progress.amendments.revisions:
             return revisions
-        return (Revision(study=self.study, initial=self.initial, by=self.started_by, at=self.started_at),)
+        study = self.study.as_approved
+        return (Revision(study=study, initial=self.initial, by=self.started_by, at=self.started_at),)
 
     @property
     def revisions_and_amendment(self) -> tuple[Revision | Amendment, ...]:
@@ -421,6 +432,10 @@ class StudyState:
         sums = self.progress.analysis.sums
         if not question.is_final:
             self.update_analysis(sums=sums + 1)
+            return
+
+        if self.study.is_summing and not question.error:
+            self.update_analysis(has_result=True)
             return
 
         # A final sum that was committed before the study was stopped still gives the result.

@@ -16,8 +16,11 @@ from appliance.federation.studies.data_history import DataHistory
 from appliance.federation.studies.privacy_units import with_source_units
 from appliance.federation.studies.provenance import find_origins
 from appliance.federation.studies.state import Progress, State, StudyState
+from appliance.protocol.model_metadata import WallTime
 from appliance.protocol.operator_requests import CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.protocol.stored_texts import PAUSED_WITHOUT_STEP
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.transcript import describe_differing_calls
 from appliance.protocol.versioning import (
     ALL_ROWS_VERSION,
     ANCESTRY_VERSION,
@@ -38,8 +41,50 @@ def new_state(
     studies: Mapping[StudyName, StudyState], entry: CommittedChange, change: StartStudy, protocol: int
 ) -> StudyState:
     """Return the state with which a valid study begins, beside the earlier ``studies``."""
-    study = change.study
-    state = StudyState(study=study, initial=change.first, started_by=entry.by, started_at=entry.at)
+    members = change.members or ()
+    if change.study.task.sums and change.first.sums is UNSET:
+        state = StudyState(
+            study=change.study,
+            initial=change.first,
+            started_by=entry.by,
+            started_at=entry.at,
+            progress=Progress(members=members),
+        )
+    else:
+        state = _initial_state(studies, change.study, change.first, entry.by, entry.at, protocol)
+        state.progress = replace(state.progress, members=members)
+
+    state.approvals[entry.by] = True  # starting a study implies approving it
+    if change.variant_of is not UNSET:
+        variants.record_variant(studies, state, entry.by, change.variant_of)
+    return state
+
+
+def training_state(
+    studies: Mapping[StudyName, StudyState], summed: StudyState, initial: InitialModel, protocol: int
+) -> StudyState:
+    """Return the state with which a study continues after its script's sums. Its start and its decisions remain."""
+    others = {name: state for name, state in studies.items() if state is not summed}
+    state = _initial_state(others, summed.study.as_approved, initial, summed.started_by, summed.started_at, protocol)
+    state.state = summed.state
+    state.state_reason = summed.state_reason
+    state.approvals = dict(summed.approvals)
+
+    earlier = summed.progress
+    state.progress = replace(state.progress, members=earlier.members, joined=earlier.joined, terms=earlier.terms)
+    return state
+
+
+def _initial_state(  # noqa: PLR0917 - the fields of a start
+    studies: Mapping[StudyName, StudyState],
+    study: Study,
+    initial: InitialModel,
+    by: NodeName,
+    at: WallTime,
+    protocol: int,
+) -> StudyState:
+    """Return a study's state with its origin, but without members or decisions."""
+    state = StudyState(study=study, initial=initial, started_by=by, started_at=at)
     needs_origin = bool(study.initial or study.privacy.epsilon)
     if needs_origin and protocol >= PROVENANCE_VERSION:
         origins = find_origins({**studies, study.name: state})
@@ -47,22 +92,12 @@ def new_state(
         if protocol >= PRIVACY_UNITS_VERSION:
             origin = with_source_units(origin, studies, origins)
         # The state is built again, because its lineage allows for noise only if the state has an origin.
-        state = StudyState(
-            study=study,
-            initial=change.first,
-            started_by=entry.by,
-            started_at=entry.at,
-            progress=Progress(origin=origin),
-        )
+        progress = Progress(origin=origin)
+        state = StudyState(study=study, initial=initial, started_by=by, started_at=at, progress=progress)
     if protocol >= ANCESTRY_VERSION:
         record_ancestry(studies, state)
     if protocol >= ALL_ROWS_VERSION and state.limits_rows_per_person:
         state.progress = replace(state.progress, data=DataHistory(evaluates_all_rows=True))
-
-    state.progress = replace(state.progress, members=change.members or ())
-    state.approvals[entry.by] = True  # starting a study implies approving it
-    if change.variant_of is not UNSET:
-        variants.record_variant(studies, state, entry.by, change.variant_of)
     return state
 
 
@@ -107,6 +142,9 @@ def set_state(state: StudyState, by: NodeName, change: SetStudyState) -> str:
         return f"the study {name} is {state.state} already"
 
     stops_analysis = target == "finished" and not state.study.kind.has_model
+    if stops_analysis and change.differing and change.questions:
+        state.fail_analysis(f"{by} reports that {describe_differing_calls(change.questions)}")
+        return ""
     if stops_analysis and change.differing:
         state.fail_analysis(
             f"{by} reports that the sums or results of {format_names(change.differing)} differ; an analysis "
@@ -125,6 +163,8 @@ def set_state(state: StudyState, by: NodeName, change: SetStudyState) -> str:
         )
     if target == "paused" and change.stepless:
         state.state_reason = PAUSED_WITHOUT_STEP + format_names(change.stepless)
+    if target == "paused" and change.lacks_model:
+        state.state_reason = f"{by} can't create the initial model from the totals; the cause is in its log"
     is_resumed = state.study.is_trial and target == "open"
     state.progress = replace(state.progress, failures=0, is_resumed=is_resumed)
     return ""

@@ -18,7 +18,7 @@ from appliance.node.handlers.round_orders import build_work_order
 from appliance.protocol.guarantee import UNTRAINED
 from appliance.protocol.model_metadata import TRAINING_ROUND, GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
 from appliance.protocol.settings import Models
-from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study import InitialModel, RecordedSums, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.site.work_orders import WorkOrder
 
@@ -40,6 +40,8 @@ class SimulatedLog:
         self._studies = Studies()
         self._studies.protocol = PROTOCOL_VERSION
 
+        if study.task.sums:  # the sites have their totals, so this study does not sum
+            initial = replace(initial, sums=RecordedSums(digest=initial.digest, sites=self._sites, count=0))
         self.state = StudyState(
             study=study,
             initial=initial,

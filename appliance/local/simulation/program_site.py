@@ -27,8 +27,10 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Metrics
 from appliance.protocol.notices import merge_notices
 from appliance.protocol.study import Study
+from appliance.protocol.transcript import Transcript
 from appliance.site.client import SOCKET
 from appliance.site.own_model import SIMULATION_VARIABLE
+from appliance.site.script_sums import ScriptSums
 from appliance.site.work_orders import Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.privacy.script_account import ScriptAccount
@@ -91,6 +93,7 @@ class ProgramSite:
         self._account = ScriptAccount(folder / "privacy", study, lambda: setup.datasets)  # never the real ledger
         self._models = ModelStore(folder / "models")
         self._updates = UpdateStore(folder / "update")
+        self._sums = ScriptSums(state="own" if study.task.sums else "undeclared")
         self._program: Program | None = None
         self._is_stopping = False
         self._has_trained = False
@@ -146,6 +149,7 @@ class ProgramSite:
                     read_bundle=lambda _: self._bundle,
                     list_server_apps=list,  # returns no studies
                     on_outcome=lambda _: asyncio.sleep(0),  # ignores the outcome
+                    find_sums=lambda _: self._sums,
                 )
                 started.put(work)
                 await asyncio.to_thread(stop.wait)
@@ -157,7 +161,7 @@ class ProgramSite:
         digest = None
         if base is not None:
             digest = self._models.put(base)
-        self._models.mark_for_deletion(self._models.digests() - {digest})
+        self._models.mark_for_deletion(self._models.digests() - {digest, self._sums.transcript})
         self._models.delete_marked()
 
         if self._study.is_private_script:
@@ -202,6 +206,11 @@ class ProgramSite:
             metric_names=assignment.metric_names,
             local_metrics=self._local_metrics(order),
         )
+
+    def set_totals(self, transcript: Transcript) -> None:
+        """Let ``federated_sum`` return these totals, instead of the site's own values."""
+        digest = self._models.put(transcript.encode())
+        self._sums = ScriptSums(state="summing" if transcript.result is None else "recorded", transcript=digest)
 
     def _wait_for_evaluation(self) -> None:
         """Wait for a private script, which submits first and evaluates afterwards. Raises OperatorError."""

@@ -25,6 +25,7 @@ from appliance.protocol.operator_requests import (
     AddMember,
     AdmitMember,
     AmendStudy,
+    BeginTraining,
     EnableBft,
     Finalize,
     RemoveMember,
@@ -336,6 +337,8 @@ def describe_request(request: Request) -> str:  # noqa: PLR0912 - one case for e
     match request:
         case StartStudy(study=study):
             description = f"starts the study {study.name}"
+        case BeginTraining(name=name):
+            description = f"submits the initial model of the study {name}"
         case AmendStudy(study=study):
             description = f"amends the study {study.name} ({study.digest})"
         case SetAmendment(name=name, digest=digest, to=to):

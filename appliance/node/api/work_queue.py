@@ -27,6 +27,7 @@ from appliance.protocol.messages import MAX_NAMED_PROGRAMS, MAX_SITE_PROBLEMS, C
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, ProblemKind, WorkHeldError
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.site.script_sums import ScriptSums
 from appliance.site.work_orders import (
     Assignment,
     HangReport,
@@ -284,6 +285,16 @@ class WorkQueue:
             info, work=order.number, work_study=order.study.digest, advances=current.advances
         )
 
+    def find_sums(self, name: StudyName, *, is_auxiliary: bool) -> ScriptSums:
+        """Return the totals for a study's script. Those of an initial model may not be in the log yet."""
+        for assignment in self.unfinished:
+            order = assignment.order
+            # The study's present script may start in the main process, while the auxiliary one tries an amendment.
+            is_other_revision = bool(order.study.amends) and assignment.is_auxiliary != is_auxiliary
+            if order.study.name == name and order.totals and not is_other_revision:
+                return ScriptSums(state="recorded", transcript=order.totals, tries_amendment=bool(order.study.amends))
+        return ScriptSums() if self.code is None else self.code.find_sums(name)
+
     def _needs_auxiliary_process(self) -> bool:
         """Return whether the auxiliary process has work, or may soon get the next sum of its analysis."""
         if any(self._may_take(_AUXILIARY_CALLER, work.assignment) for work in self._auxiliary.unfinished):
@@ -292,6 +303,9 @@ class WorkQueue:
         latest = self._auxiliary.latest
         if latest is None or not latest.is_with_trainer or latest.order.study.kind.has_model:
             return False
+        main_order = self._main.current_order
+        if main_order is not None and main_order.study.digest == latest.order.study.digest:
+            return False  # the main process needs the script's workspace
         is_recent = self._clock() < self._auxiliary_result_at + AUXILIARY_IDLE_TIMEOUT_S
         states = self.info.studies or {}
         return is_recent and states.get(latest.order.study.name, "open") == "open"
@@ -442,7 +456,7 @@ class WorkQueue:
     def dry_run_orders(self) -> list[DryRunOrder]:
         """Return the dry runs that the built-in trainer should do. A study that has work needs none."""
         orders = self.readiness.poll(self._main.current_order or self._auxiliary.current_order, self._clock())
-        working = [assignment.order.study for assignment in self.unfinished]
+        working = [assignment.order.study.as_approved for assignment in self.unfinished]
         return [order for order in orders if order.study not in working]
 
     def _register_holder(self, study: StudyName | None, caller: Caller) -> Program:
@@ -486,7 +500,7 @@ class WorkQueue:
             if timeout_s < OTHER_WORK_TIMEOUT_S and self._will_be_taken(work.assignment):
                 continue
 
-            if not study.kind.has_model:
+            if not study.as_approved.kind.has_model:
                 work.assignment.fail(_NO_ANALYSIS_MESSAGE)
             elif work.assignment.order.kind == INITIAL_MODEL:
                 work.assignment.fail(f"this site's training program {reason}")
@@ -516,7 +530,7 @@ class WorkQueue:
             return False  # a site's own programs take both kinds of work
 
         study = assignment.order.study
-        is_analysis = not study.kind.has_model
+        is_analysis = not study.as_approved.kind.has_model
         if is_analysis and not caller.is_trainer and self.readiness.has_trainer(self._clock()):
             return False  # the program could only reject it
 

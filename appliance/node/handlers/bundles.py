@@ -6,13 +6,15 @@ import functools
 from collections.abc import Callable, Iterator
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest, NodeName
+from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import StudyArchive
 from appliance.federation.studies.index import Memo
 from appliance.node.handlers.block_download import ModelDownload
 from appliance.protocol.bundle import MAX_ARCHIVE_BYTES, Bundle
+from appliance.protocol.transcript import MAX_ENCODED_TRANSCRIPT_BYTES
+from appliance.site.script_sums import ScriptSums
 from appliance.system.checksummed import Absent
 
 RETRY_INTERVAL_S = 10.0
@@ -51,7 +53,7 @@ class BundleHandler(Handler):
         try:
             download = ModelDownload(
                 digest,
-                sizes=range(1, MAX_ARCHIVE_BYTES + 1),
+                sizes=range(1, max(MAX_ARCHIVE_BYTES, MAX_ENCODED_TRANSCRIPT_BYTES) + 1),
                 peers=self._sources,
                 blobs=self._mesh.transfers.blobs,
                 models=self._models,
@@ -108,6 +110,21 @@ class BundleHandler(Handler):
             for revision in state.revisions_and_amendment:
                 if revision.study.task.bundle == digest and revision.initial.bundle:
                     yield store, revision.initial.bundle
+
+    def find_sums(self, name: StudyName) -> ScriptSums:
+        """Return the totals that a study's script gets."""
+        state = self._core.studies.by_name.get(name)
+        if state is None:
+            return ScriptSums()
+        if not state.study.task.sums:
+            return ScriptSums(state="undeclared")
+
+        if state.initial.sums:
+            sums = ScriptSums(state="recorded", transcript=state.initial.sums.digest)
+        else:
+            latest = state.lineage.head or state.initial
+            sums = ScriptSums(state="summing", transcript=latest.digest)
+        return sums if sums.transcript in self._core.stored else ScriptSums()
 
     def location(self, digest: Digest, file: int, line: int) -> str:
         """Describe the location in a bundle at which a site reports a failure; "" if the bundle or line is unknown."""

@@ -38,7 +38,7 @@ class InheritedApprovals:
             return False
         if state.digest in self._own or is_automatic(state.study, self._settings):
             return False
-        return self._is_name_reused() and not self._has_approval_file(state.study)
+        return self._is_name_reused() and not self._has_approval_file(state.study.as_approved)
 
     def on_request(self, request: Request) -> None:
         """Record an approval that this site submits, because an approval through the operator API leaves no file."""

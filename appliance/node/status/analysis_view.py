@@ -47,6 +47,8 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
         problems = list(pause_problems(state, table.ANALYSIS_PAUSED))
     elif context.is_upgrade_blocked:
         phrase = UPGRADE_PHRASE
+    elif state.awaits_initial_model:
+        phrase = f"waiting for {state.started_by} to create the initial model from the totals"
     elif needed > len(names):
         phrase = f"waiting for more sites: it needs {needed}, but the cluster has {len(names)}"
     elif missing_approvals := runnable.missing_approvals(state, core.membership.sites):
@@ -61,12 +63,12 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
 
     if not phrase:
         step = f"sum {progress.sums + 1}"
-        phrase = f"running: {step}"
+        phrase = f"summing before its loop: {step}" if state.study.is_summing else f"running: {step}"
         if busy := describe_busy_sites(sites):
             phrase += f"; {busy}"
 
     view = base_view(context, state, phase, phrase, sites=sites, members=names)
-    return replace(
+    view = replace(
         view,
         step=step,
         cause="" if is_open else parse_cause(state.state_reason),
@@ -76,6 +78,28 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
         sums=progress.sums,
         has_result=progress.has_result,
         has_failed=progress.has_failed,
+    )
+    return as_training(view, state) if state.study.is_summing else view
+
+
+def as_training(view: StudyView, state: StudyState) -> StudyView:
+    """Return the view of a script's sums as that of a training that has no model yet."""
+    study = state.study.as_approved
+    sites = dict(view.sites)
+    for site in filter(study.includes, study.validation_sites):
+        sites[site] = SiteView("waiting")
+    return replace(
+        view,
+        sites=sites | unapproved_sites(state, sites.keys() - view.sites.keys()),
+        is_analysis=False,
+        is_summing=True,
+        has_result=False,
+        watch=study.rounds.watch,
+        better=study.rounds.monitored_metric.better,
+        max_rounds=study.rounds.last,
+        only_judges=study.is_evaluation_only,
+        validation_only=list(study.validation_sites),
+        named_sites=sorted(study.privacy.sites or ()),
     )
 
 

@@ -67,7 +67,7 @@ def _study_events(study: StudyState) -> Iterator[EventView]:
             else:
                 text = f"{name} repeats a sum: {model.because}"
             yield EventView(at=model.committed_at, text=text)
-        elif model.question and model.question.is_final:
+        elif model.question and model.question.is_final and not study.study.is_summing:
             yield EventView(at=model.committed_at, text=f"{name} finished: {study.state_reason}")
 
 

@@ -163,11 +163,13 @@ def _describe_sum(state: StudyState, head: GlobalModel) -> tuple[int, str]:
     progress = state.progress.analysis
     if head.rolled_back_to is not None:
         return logging.WARNING, f"study {head.study}: sum {progress.sums + 1} is repeated: {head.because}"
+    if progress.has_result and state.study.is_summing:
+        return logging.INFO, f"study {head.study}: its script has all of its totals"
     if progress.has_result:
         level = logging.WARNING if progress.has_failed else logging.INFO
         return level, f"study {head.study}: {state.state_reason}"
     if not head.version:
-        return logging.INFO, f"study {head.study}: the analysis begins"
+        return logging.INFO, f"study {head.study}: its sums begin"
 
     noun = "site" if head.updates == 1 else "sites"
     details = f"by {head.leader}; {head.updates} {noun}, {head.duration_s:.1f} s"

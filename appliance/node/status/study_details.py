@@ -25,12 +25,12 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
     origin = state.progress.origin
     return StudyDetails(
         view=view,
-        study=state.study,
+        study=state.study.as_approved,
         digest=state.digest,
         by=state.started_by,
         at=state.started_at,
         columns=state.initial.columns,
-        file=render_study(state.study),
+        file=render_study(state.study.as_approved),
         classes=class_names(state.study),
         residuals=residuals_view(state.lineage, residuals),
         origins=training_sites_by_start(state, ancestry),

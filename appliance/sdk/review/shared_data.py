@@ -7,6 +7,7 @@ from appliance.common.small_counts import MIN_ROWS, MIN_SHARED_SAMPLES
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.study import Study
 from appliance.sdk.review.privacy_unit import describe_reach, name_unit
+from appliance.sdk.review.sums import describe_sums
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
@@ -24,6 +25,7 @@ def shared_data(details: StudyDetails, site: NodeName) -> list[Topic]:
     study = details.study
     return [
         Topic("each round", list(_sent_each_round(study, site))),
+        Topic("totals", list(describe_sums(study, site))),
         Topic("once", list(_sent_once(details, site))),
         Topic("by site name", list(_sent_by_name(study, site))),
         Topic("seen by", list(_describe_audience(study))),

@@ -14,6 +14,7 @@ from appliance.sdk.review.inputs import Inputs, find_inputs
 from appliance.sdk.review.privacy_unit import describe_reach, name_unit
 from appliance.sdk.review.shared_data import column_statistics, sends_update
 from appliance.sdk.review.sites import describe_sites, find_decision, may_have_contributed
+from appliance.sdk.review.sums import contributes_sums
 from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
 from appliance.sdk.views.review import UNUSUAL_HEADING, Topic
 from appliance.sdk.views.studies import StudyDetails
@@ -128,6 +129,8 @@ def _describe_sent(details: StudyDetails, site: NodeName) -> str:
         if sends_update(study, site) and study.trains_weights:
             named.append("update size")
         text += f" Under your name: {', '.join(named)}."
+    if contributes_sums(study, site):
+        text += " First, masked sums, whose exact totals all members get."
     if study.privacy.shares_site_gains and sends_update(study, site):
         text += (
             " Afterwards, this site trains the script by itself, and shares under your name the metrics of that "

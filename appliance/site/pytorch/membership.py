@@ -10,15 +10,13 @@ from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
 from appliance.site.client import SITE_VARIABLE
-from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
+from appliance.site.mapped_file import CHECKPOINTS_VARIABLE, DEFAULT_CHECKPOINTS
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import KEPT_STATE_VARIABLE
 from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.revision import Revision
 from appliance.site.work import Work
-
-DEFAULT_CHECKPOINTS = ".p2pfl-checkpoints"
 
 
 class Membership(Struct, frozen=True):

@@ -57,6 +57,7 @@ from appliance.trainer.programs.script_end import (
 )
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
+from appliance.trainer.programs.summed_data import record_sum
 from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from appliance.trainer.units.server import ScriptLedger
 
@@ -151,6 +152,8 @@ class ProgramRunner:
         repeated = self._repeated_changes[study.digest]
         data = ProgramData(self.directory, order, watch, skipped=own_directories, repeated=repeated)
         self.approvals.admit_program_data(order, data.has_data_of)
+        if order.is_summing:
+            record_sum(self.directory, study, watch.data)
         self._charged_failures.on_data(study.digest, order.started_at, data.revision)
         data.report(site)
         return data
@@ -382,7 +385,8 @@ class ProgramRunner:
         if state is LocalStudyState.SUPERSEDED:
             return _Outcome.SUPERSEDED
         has_work = info.work_study == program.study.digest
-        if self.is_auxiliary and not has_work:
+        awaits_next_sum = program.study.task.sums and info.has_auxiliary_work and info.work is None
+        if self.is_auxiliary and not has_work and not awaits_next_sum:
             return _Outcome.UNNEEDED
 
         is_open = state is LocalStudyState.ACTIVE

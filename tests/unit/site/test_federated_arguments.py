@@ -11,10 +11,10 @@ from torch import nn
 from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata, digest_value
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
+from appliance.site.mapped_file import DEFAULT_CHECKPOINTS
 from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.batch_stream import BatchStream
 from appliance.site.pytorch.kept_state import KeptObjects
-from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
 from appliance.site.work import Work
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import OneSiteStudy, stepping

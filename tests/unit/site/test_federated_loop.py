@@ -17,7 +17,7 @@ from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY
 from appliance.aggregation.serialization import read_metadata
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Privacy
-from appliance.site.pytorch.membership import DEFAULT_CHECKPOINTS
+from appliance.site.mapped_file import DEFAULT_CHECKPOINTS
 from p2pfl_node import federate
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.one_site_study import OneSiteStudy, stepping
