@@ -1,0 +1,110 @@
+"""A script sums over real nodes before it trains, under its study's one approval."""
+
+import contextlib
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from safetensors.torch import load_file
+
+from appliance.evidence import check
+from appliance.protocol.settings import Data
+from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.waiting import until
+
+pytestmark = pytest.mark.timeout(900)
+
+ROOT = Path(__file__).parents[3]
+EXAMPLE = ROOT / "examples/common_scaler.py"
+HOSPITALS = sorted((ROOT / "bench/hospitals").glob("*.csv"))
+SCRIPT = """\
+import os, sys
+import numpy as np
+from p2pfl_node import Site, federated_sum
+
+rows = np.loadtxt(os.environ["P2PFL_DATA"], ndmin=1)
+width = federated_sum(count=len(rows), total=rows.sum())["count"]
+squares = federated_sum(squares=np.zeros(width) + (rows**2).sum())["squares"]  # SUM
+with Site() as site:
+    for work in site.work(initial={"w": squares.astype("float32")}):
+        work.submit({"w": work.weights["w"] + 1}, samples=20, metrics={"loss": 1.0}, validation_samples=20)
+"""
+
+
+@contextlib.contextmanager
+def cluster_with(folder, tables):
+    """Yield a cluster whose operators approve each study, with one node for each table."""
+    with contextlib.closing(BundleCluster(folder, len(tables), accept_code=False)) as cluster:
+        for node, content in zip(cluster.nodes.values(), tables, strict=True):
+            table = folder / f"{node.name}.csv"
+            table.write_text(content)
+            node.reconfigure(data={"table": Data("table", table)}, studies=replace(node.config.studies, accept="ask"))
+        cluster.start()
+        cluster.wait_leader()
+        yield cluster
+
+
+def approve(cluster, name, sites):
+    """Approve the study or the amendment that node0 has, and return the last site's review."""
+    details = cluster["node0"].api.study(name)
+    study = details.amended or details.study
+    for site in sites:
+        until(lambda site=site: study.digest[7:19] in cluster.invoke("study", "show", name, node=site).stdout, "it")
+        until(lambda site=site: not cluster.invoke("study", "code", name, node=site).returncode, "its code")
+        review = cluster.run("study", "show", name, node=site)
+        cluster.run("study", "approve", name, "--digest", study.digest, node=site)
+    return review
+
+
+def start(cluster, name, code, *options):
+    script = cluster.work_dir / name / "train.py"
+    script.parent.mkdir()
+    script.write_text(code)
+    cluster.run("study", "new", name, script, *options)
+    file = cluster.work_dir / f"{name}.toml"
+    file.write_text(re.sub(r"(?m)^interval_s = .*", "interval_s = 0.0", file.read_text()))
+    cluster.run("study", "start", file)
+    return script
+
+
+def export(cluster, name):
+    out = cluster.work_dir / f"{name}.safetensors"
+    cluster.run("model", "export", "latest", "--study", name, "--out", out)
+    return load_file(out)
+
+
+def verify_evidence(cluster, name):
+    out = cluster.work_dir / f"{name}.evidence.json"
+    cluster.run("evidence", name, "--out", out)
+    return check.check(out, cluster["node0"].config.identity.ca, [])
+
+
+def test_totals_shape_the_model_reach_a_late_site_and_survive_no_change(tmp_path):
+    sites = ["--site=node0", "--site=node1", "--site=node2"]
+    with cluster_with(tmp_path, ["1\n2\n", "3\n", "4\n5\n", "100\n"]) as cluster:
+        script = start(cluster, "first", SCRIPT, "--rounds", 1, *sites)
+        assert "exact totals" in approve(cluster, "first", ["node1", "node2"])
+        cluster.run("study", "wait", "first")
+        assert export(cluster, "first")["w"].tolist() == [56.0] * 5
+
+        script.write_text(SCRIPT.replace("rows**2", "rows**3"))
+        assert "what is summed" in cluster.invoke("study", "amend", "first", script, "--rounds", 2).stdout
+        assert cluster.view("first").amendment is None
+
+        script.write_text(SCRIPT.replace("# SUM", "# the same sum"))
+        cluster.run("study", "amend", "first", script, "--rounds", 2, "--add-site", "node3")
+        approve(cluster, "first", ["node1", "node2", "node3"])
+        until(lambda: cluster.view("first").trained_rounds == 2, "the extension", within_s=120)
+        cluster.run("study", "wait", "first")
+        assert cluster["node0"].lineage("first")[-1].updates == 4
+        assert export(cluster, "first")["w"].tolist() == [57.0] * 5
+        assert sum("federated_sum over 3 sites" in line for line in verify_evidence(cluster, "first")) == 2
+
+        (tmp_path / "node2.csv").write_text("4\n")
+        start(cluster, "second", SCRIPT.replace("np.zeros(width)", "np.zeros(len(rows))"), "--rounds", 1, *sites)
+        assert "has changed since first" in approve(cluster, "second", ["node1", "node2"])
+        waited = cluster.invoke("study", "wait", "second")
+        assert waited.returncode == 1
+        assert re.findall(r"float\[\d\]", waited.stdout)[-2:] == ["float[2]", "float[1]"]
+        assert any(line.startswith("FAILED") for line in verify_evidence(cluster, "second"))
