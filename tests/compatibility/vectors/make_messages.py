@@ -62,6 +62,7 @@ from appliance.protocol.operator_requests import (
     AddMember,
     AdmitMember,
     AmendStudy,
+    BeginTraining,
     CommittedChange,
     EnableBft,
     Finalize,
@@ -93,7 +94,7 @@ from appliance.protocol.secagg_messages import (
 )
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.site_work import LeaderState, SiteWork, StudyWork
-from appliance.protocol.study import Amends, InitialModel, Study
+from appliance.protocol.study import Amends, InitialModel, RecordedSums, Study
 from appliance.protocol.transcript import Question
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
 
@@ -126,6 +127,7 @@ REQUESTS: tuple[Request, ...] = (
     AddMember("node5", "10.0.0.5"),
     RemoveMember("node5"),
     AmendStudy(Study("loans", amends=Amends(2, DIGEST, DIGEST, ("SGD",))), InitialModel(DIGEST), ("node0", "node1")),
+    BeginTraining("loans", DIGEST, InitialModel(DIGEST, sums=RecordedSums(DIGEST, ("node0", "node1"), 2))),
     SetAmendment("loans", DIGEST, "withdraw"),
     EnableBft(),
     Finalize(),

@@ -37,6 +37,7 @@ from appliance.protocol.operator_requests import (
     AdmitMember,
     AmendStudy,
     AuthorizeRollback,
+    BeginTraining,
     CommittedChange,
     Demote,
     Promote,
@@ -349,6 +350,12 @@ def sealed_after_sum(expected, initial):
 
 
 CASES = {
+    "training that begins without sums": case(
+        "invalid", signed("a", BeginTraining("s", EXTENDED.digest, InitialModel(DIGESTS[1]))), before=AMENDABLE
+    ),
+    "pause for a model that is not due": case(
+        "invalid", signed("a", SetStudyState("s", "pause", lacks_model=True)), before=AMENDABLE
+    ),
     "amendment": case("valid", signed("c", EXTENSION), before=AMENDABLE),
     "amendment of a privacy setting": case("invalid", signed("c", TRUSTING), before=AMENDABLE),
     "amendment with other members": case("invalid", signed("c", replace(EXTENSION, members=ALL[1:])), before=AMENDABLE),
