@@ -70,7 +70,7 @@ def start(cluster, name, code, *options):
 
 def export(cluster, name):
     out = cluster.work_dir / f"{name}.safetensors"
-    cluster.run("model", "export", "latest", "--study", name, "--out", out)
+    cluster.run("model", "export", "latest", "--study", name, "--out", out, "--force")
     return load_file(out)
 
 
