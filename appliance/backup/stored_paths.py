@@ -95,6 +95,7 @@ STORED_PATHS = (
     StoredPath("state/judgements", "this site's latest evaluations", Replace()),
     StoredPath("state/residuals", "the residuals of regression models", Replace()),
     StoredPath("state/site-curves", "the metrics that sites have shared, for the console", Replace()),
+    StoredPath("state/gains/*", "the sites' gains over training alone", Keep()),
     StoredPath("state/server-apps", "the outcomes of ServerApps", Replace()),
     StoredPath("state/raftos", "the log of the raftos engine", Replace()),
     StoredPath("state/former*", "the state in a former cluster", Replace()),

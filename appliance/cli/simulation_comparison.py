@@ -1,6 +1,7 @@
 """The part of ``p2pfl-node simulate`` that shows each site's results, as a table and as JSON."""
 
 from collections.abc import Iterator, Mapping
+from typing import get_args
 
 import click
 from rich.table import Table
@@ -9,24 +10,25 @@ from rich.text import Text
 from appliance.cli.shared.rendering import console, table
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
-from appliance.jobs.simulation.comparison import AUROC, PAIRS, choose_tested_metric, compare_models, models_of
+from appliance.jobs.simulation.comparison import choose_tested_metric, compare_models, models_of
 from appliance.jobs.simulation.training_job import SimulationResult
 from appliance.local.simulation.site_result import SiteResult
-from appliance.protocol.metrics import ACCURACY, BUILTIN_METRICS, LOSS, MetricSpec, without_internal_metrics
+from appliance.node.summary.verdicts import describe_verdicts, name_pairs
+from appliance.protocol.metrics import ACCURACY, AUROC, BUILTIN_METRICS, LOSS, MetricSpec, without_internal_metrics
 from appliance.protocol.model_metadata import Metrics
+from appliance.sdk.views.summary import ModelName
 
 _WIDTH = 80
 _MAX_NAME_WIDTH = 24
 """A longer name of a site is folded."""
 _SAMPLES_WIDTH = len("samples")
 _COLUMN_GAP = 3
-_SUBJECTS = {"global": "the global model", "personalized": "the personalized model", "alone": "training alone"}
 
 
 def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: str) -> None:
     """Print one table for all sites, and the differences that their samples support."""
     present = [(name, each) for site in sites.values() for name, each in models_of(site).items() if each is not None]
-    models: list[str] = [name for name in ("alone", "global", "personalized") if name in dict(present)]
+    models: list[ModelName] = [name for name in get_args(ModelName) if name in dict(present)]
     metrics: list[MetricSpec] = []
     custom_names = [name for _, each in present for name in without_internal_metrics(each.own)]
     custom = [MetricSpec(name=name, better=watched.better) for name in dict.fromkeys(custom_names)]
@@ -76,7 +78,7 @@ def _global_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec]) ->
     return result
 
 
-def _comparison_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec], models: list[str]) -> Table:
+def _comparison_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec], models: list[ModelName]) -> Table:
     result = table("site", "samples", "metric", *models, right=("samples", *models))
     for name, site in sites.items():
         first_cells = [Text(name), Text(_format_samples(site))]
@@ -105,22 +107,8 @@ def _format_value(metric: MetricSpec, metrics: Metrics | None) -> str:
 
 def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec) -> Iterator[str]:
     tested = choose_tested_metric(list(sites.values()), watched)
-    if tested is None:
-        yield "No model is called better: that needs an accuracy, or a classifier's scores."
-        return
-
-    verdicts = {name: compare_models(site, tested) for name, site in sites.items() if not site.has_few_persons}
-    for pair in PAIRS:
-        clauses = []
-        for verdict, words in (("better", "better"), ("worse", "worse"), ("unclear", "not clearly different")):
-            if names := [name for name in verdicts if verdicts[name].get(pair) == verdict]:
-                clauses.append(f"{words} at {', '.join(names)}")
-        if clauses:
-            model, baseline = pair
-            yield f"Compared with {_SUBJECTS[baseline]}, {_SUBJECTS[model]} is {'; '.join(clauses)}."
-    if names := [name for name, site in sites.items() if site.has_few_persons]:
-        yield f"No model is called better at {', '.join(names)}, where persons have several samples or are too few."
-    yield f"This compares 95 % intervals of the {tested.name}, for independent samples."
+    verdicts = {name: compare_models(site, tested) for name, site in sites.items()}
+    return describe_verdicts(verdicts, tested, dependent=[name for name, site in sites.items() if site.has_few_persons])
 
 
 def describe_results(
@@ -137,8 +125,10 @@ def describe_results(
 
     rows = []
     for name, site in sites.items():
-        models = {model: _flatten(metrics, has_loss=has_loss) for model, metrics in models_of(site).items()}
-        gains = {"_vs_".join(pair): verdict for pair, verdict in compare_models(site, tested).items()}
+        models: dict[str, object] = {
+            model: _flatten(metrics, has_loss=has_loss) for model, metrics in models_of(site).items()
+        }
+        gains = name_pairs(compare_models(site, tested))
         rows.append({"name": name, **models, "gains": gains})
 
     return {

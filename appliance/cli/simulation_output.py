@@ -13,7 +13,6 @@ from appliance.cli.shared.rendering import console, table
 from appliance.cli.simulation_comparison import print_sites
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
-from appliance.jobs.simulation.comparison import AUROC
 from appliance.jobs.simulation.training_job import Curve, SimulationResult
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.local.experiment.plots import draw_all
@@ -25,6 +24,7 @@ from appliance.protocol.guarantee import format_epsilon
 from appliance.protocol.metric_noise import MARGIN_NOTE, Margins, format_interval
 from appliance.protocol.metrics import (
     ACCURACY,
+    AUROC,
     BUILTIN_METRICS,
     LOSS,
     REGRESSION_METRICS,

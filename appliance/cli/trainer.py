@@ -22,6 +22,7 @@ from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import config_for_study
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.site.alone_orders import AloneOrder
 from appliance.site.client import SOCKET
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.study_setup.prepared_environment import with_environment
@@ -84,6 +85,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     import_and_freeze("appliance.trainer.process.supervisor")
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.process.alone_process import AloneProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.personal_process import PersonalProcess  # noqa: PLC0415 - as above
@@ -107,7 +109,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
         auxiliary = AuxiliaryProcess(setup)
         wakeups.append(auxiliary.wakeup_socket)
-        task_processes = SupervisedProcess(setup), auxiliary, PersonalProcess(setup)
+        personal = PersonalProcess(setup)
+        task_processes = SupervisedProcess(setup), auxiliary, personal, AloneProcess(setup, personal, _train_alone)
         for process in (*task_processes, ServerAppProcess(setup), DryRunProcess(setup, dry_run)):
             processes.append(_LabelledProcess(node=config.node, process=process))
         if _is_service(directory):
@@ -196,6 +199,12 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
     result = check_readiness(order, file, study_config, folder, boundary)
     explained = _explain_sandbox(OperatorError(result.reason), config, folder)
     return replace(result, reason=str(explained))
+
+
+def _train_alone(setup: "ProcessSetup", order: AloneOrder) -> None:
+    from appliance.local.alone.run import AloneRun  # noqa: PLC0415 - for the child
+
+    AloneRun(setup, order).run()
 
 
 def _is_service(folder: Path) -> bool:

@@ -48,6 +48,7 @@ from appliance.node.status.study_views import displayed_origins
 from appliance.node.study_amendment import StudyAmender
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
+from appliance.node.summary.gains import with_gains
 from appliance.node.training_start import TrainingStarter
 from appliance.node.variant_approver import VariantApprover
 from appliance.protocol.bundle import Bundle
@@ -409,7 +410,8 @@ class Backend:
         state = self._require_state(study)
         view = self._study_view(study)
         require_training(view)
-        return build_summary(view, state, self._services.consensus.voter_history)
+        summary = build_summary(view, state, self._services.consensus.voter_history)
+        return with_gains(summary, state, self._dispatcher.handlers.gains.store.latest.get(state.start, {}))
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""

@@ -2,11 +2,10 @@
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 
 from appliance.common.data_problems import DataProblem, ExceptionType
-from appliance.common.ids import Digest, NodeName, compute_digest
+from appliance.common.ids import Digest, NodeName
 from appliance.protocol.base import Message
 from appliance.protocol.bundle import MAX_PATH_BYTES
 from appliance.protocol.model_metadata import RoundKind, WallTime
@@ -73,10 +72,6 @@ class FailureRecord(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     failure: SiteFailure | None = None
     traceback: ReleasedTraceback | None = None
-
-    @property
-    def digest(self) -> Digest:
-        return compute_digest(msgspec.msgpack.encode(self))
 
     def for_site(self, site: NodeName) -> "FailureRecord":
         """Return the part that a site may have."""

@@ -64,6 +64,7 @@ class MetricSpec(Struct, frozen=True):
 
 
 ACCURACY = MetricSpec(name="accuracy", better="higher")
+AUROC = MetricSpec(name="auroc", better="higher")
 LOSS = MetricSpec(name="loss", better="lower")
 
 

@@ -456,7 +456,9 @@ class Residuals(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A site's benefit from federated training, measured on its validation set. It is never sent to other sites.
+    """A site's benefit from federated training, measured on its validation set.
+
+    It stays at the site, except for the metrics that a study with ``privacy.site_gains`` shares.
 
     Attributes:
         model: the digest of the global model that was compared.

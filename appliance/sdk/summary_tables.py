@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views.summary import Performance, ResultSummary
+from appliance.sdk.views.summary import Gains, Performance, ResultSummary
 
 Cell = bool | int | float | str | None
 Table = dict[str, list[Cell]]
@@ -16,6 +16,9 @@ _ESTIMATE_COLUMNS = ("metric", "value", "lower", "upper", "method", "noise_margi
 _ADJUSTMENT_COLUMNS = ("is_site_adjusted", "omitted_sites")
 _POINT_COLUMNS = ("rows", "events", "predicted", "observed", "lower", "upper")
 _SITE_COLUMNS = ("site", "role", "trained", "training", "evaluated", "reason")
+_GAIN_SITE_COLUMNS = ("site", "state", "samples", "version")
+_GAIN_ESTIMATE_COLUMNS = ("model", "metric", "value", "lower", "upper", "method", "vs_alone", "vs_global")
+_GAIN_COLUMNS = (*_GAIN_SITE_COLUMNS, *_GAIN_ESTIMATE_COLUMNS)
 
 
 def summary_tables(summary: ResultSummary) -> dict[str, Table]:
@@ -24,6 +27,7 @@ def summary_tables(summary: ResultSummary) -> dict[str, Table]:
     site_rows = [[getattr(part, column) for column in _SITE_COLUMNS] for part in summary.sites]
     performance_columns = (*_ROW_COLUMNS, *_ESTIMATE_COLUMNS, *_ADJUSTMENT_COLUMNS)
     calibration_columns = ("name", *_POINT_COLUMNS)
+    gains = summary.gains or Gains()
 
     tables = {
         "model": _table(_MODEL_COLUMNS, [model_row]),
@@ -32,7 +36,8 @@ def summary_tables(summary: ResultSummary) -> dict[str, Table]:
         "calibration": _table(calibration_columns, list(_calibration_rows(summary.groups))),
         "calibration_by_site": _table(calibration_columns, list(_calibration_rows(summary.by_site))),
         "participation": _table(_SITE_COLUMNS, site_rows),
-        "notes": _table(("note",), [(note,) for note in summary.notes]),
+        "gains": _table(_GAIN_COLUMNS, list(_gain_rows(gains))),
+        "notes": _table(("note",), [(note,) for note in (*summary.notes, *gains.notes)]),
     }
     return {name: table for name, table in tables.items() if any(table.values())}
 
@@ -57,6 +62,21 @@ def _estimate_rows(summary: ResultSummary, results: Sequence[Performance]) -> It
             interval = (estimate.lower, estimate.upper, estimate.method)
             adjustment = (estimate.is_site_adjusted, ", ".join(estimate.omitted_sites))
             yield *described, metric, estimate.value, *interval, estimate.noise_margin, *adjustment
+
+
+def _gain_rows(gains: Gains) -> Iterator[Sequence[Cell]]:
+    """Yield a row for each site, model and metric. A site without figures has one row."""
+    for site in gains.sites:
+        described = [getattr(site, column) for column in _GAIN_SITE_COLUMNS]
+        if not any(site.estimates.values()):
+            yield *described, *(None for _ in _GAIN_ESTIMATE_COLUMNS)
+
+        for model, estimates in site.estimates.items():
+            for metric, estimate in estimates.items():
+                verdicts = site.verdicts if metric == gains.tested_metric else {}
+                interval = (estimate.lower, estimate.upper, estimate.method)
+                compared = (verdicts.get(f"{model}_vs_alone"), verdicts.get(f"{model}_vs_global"))
+                yield *described, model, metric, estimate.value, *interval, *compared
 
 
 def _calibration_rows(results: Sequence[Performance]) -> Iterator[Sequence[Cell]]:

@@ -1,4 +1,4 @@
-"""What a script and its trainer exchange about the site's own model. None of it leaves the site."""
+"""What a script and its trainer exchange about the site's own model. The model never leaves the site."""
 
 from pathlib import Path
 from typing import Annotated

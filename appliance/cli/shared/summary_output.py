@@ -15,7 +15,7 @@ from appliance.node.status.formatting import format_percent
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyView
-from appliance.sdk.views.summary import Performance, ResultSummary
+from appliance.sdk.views.summary import Gains, Performance, ResultSummary, SiteGain
 from appliance.task_types.registry import task_type
 
 _WIDTH = 79
@@ -72,6 +72,10 @@ def print_summary(summary: ResultSummary, *, is_complete: bool, has_table: bool 
         _print_sites(summary, has_table=has_table)
 
     _print_notes(summary, is_complete=is_complete)
+    if summary.gains is not None and is_complete:
+        _print_gains(summary.gains)
+    elif summary.gains is not None:
+        click.echo("who gains over training alone is added to the result as each site finishes")
     if not is_complete:
         click.echo(with_config(f"all figures and their limits: p2pfl-node study result {summary.study}"))
 
@@ -170,6 +174,42 @@ def _print_sites(summary: ResultSummary, *, has_table: bool) -> None:
         cells += [_format_estimate(site, metric, with_interval=False) for metric in second]
         rows.append(cells)
     _print_table(rows)
+
+
+def _print_gains(gains: Gains) -> None:
+    """Print each site's models side by side, and then the sites without figures."""
+    rows = [row for site in gains.sites for row in _gain_rows(gains, site)]
+    if rows:
+        _print_table([["Who gains", "", *gains.models.values()], *rows])
+    else:
+        click.echo("\nWho gains")
+
+    for site in gains.sites:
+        if site.state_text:
+            _print_wrapped(site.state_text, first_indent=f"{site.site}: ")
+    click.echo()
+    for note in gains.notes:
+        _print_wrapped(note, first_indent="- ")
+
+
+def _gain_rows(gains: Gains, site: SiteGain) -> list[list[str]]:
+    """Return a row for each metric, and one for its intervals. The first column names the site and its samples."""
+    rows = []
+    for metric, label in gains.metrics.items():
+        estimates = [site.estimates.get(model, {}).get(metric) for model in gains.models]
+        if any(estimates):
+            rows.append(["", label, *(each.text if each else _NO_VALUE for each in estimates)])
+        intervals = [each.interval_text if each else "" for each in estimates]
+        if any(intervals):
+            rows.append(["", "", *intervals])
+
+    if site.samples is None:
+        return rows
+    for index, text in enumerate([site.site, f"{site.samples:,} samples"]):
+        if index == len(rows):
+            rows.append([""] * (2 + len(gains.models)))
+        rows[index][0] = text
+    return rows
 
 
 def _print_table(rows: Sequence[Sequence[str]]) -> None:

@@ -14,6 +14,7 @@ from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem, SitePrograms
+from appliance.site.alone_orders import AloneOrder, AloneResult
 from appliance.site.script_sums import ScriptSums
 from appliance.site.work_orders import (
     Assignment,
@@ -47,6 +48,14 @@ class StudyCode(NamedTuple):
     find_sums: Callable[[StudyName], ScriptSums]
 
 
+class AloneTraining(Protocol):
+    """The studies that the trainer trains by itself. Documented in ``appliance.node.handlers.site_gains``."""
+
+    def list_orders(self) -> list[AloneOrder]: ...
+    def expects_work(self) -> bool: ...
+    async def on_result(self, result: AloneResult) -> None: ...
+
+
 class FailedWork(NamedTuple):
     """A failed order, with what all sites may know of the cause."""
 
@@ -60,6 +69,7 @@ class SiteTrainer(Protocol):
     idle_policy: IdlePolicy
     info: SiteInfo
     code: StudyCode | None
+    alone: AloneTraining | None
     lacks_sandbox: bool
     problems: tuple[SiteProblem, ...]
     failed_attempts: dict[StudyName, int]

@@ -1,59 +1,33 @@
 """Decides which differences between a site's models its validation samples support."""
 
 from collections.abc import Sequence
-from typing import Literal
 
 from appliance.local.simulation.site_result import SiteResult
 from appliance.node.summary.confusion import find_confusion
 from appliance.node.summary.intervals import Interval, auroc_interval, proportion_interval
 from appliance.node.summary.performance import auroc_error
+from appliance.node.summary.verdicts import Pair, choose_metric, compare_intervals
 from appliance.protocol.metrics import ACCURACY, MetricSpec
 from appliance.protocol.model_metadata import Metrics
-
-AUROC = MetricSpec(name="auroc", better="higher")
-PAIRS = (("global", "alone"), ("personalized", "alone"), ("personalized", "global"))
-"""The models that are compared, each with its baseline."""
-
-Verdict = Literal["better", "worse", "unclear"]
+from appliance.sdk.views.summary import ModelName, Verdict
 
 
-def models_of(site: SiteResult) -> dict[str, Metrics | None]:
+def models_of(site: SiteResult) -> dict[ModelName, Metrics | None]:
     return {"alone": site.alone, "global": site.global_model, "personalized": site.personalized}
 
 
 def choose_tested_metric(sites: Sequence[SiteResult], watched: MetricSpec) -> MetricSpec | None:
-    """Return the one metric by which to compare; None if none has an interval. A mean loss has no known variance."""
+    """Return the one metric by which to compare; None if none has an interval."""
     results = [site.global_model for site in sites if site.global_model is not None]
-    is_binary = any(metrics.auroc is not None and find_confusion(metrics) for metrics in results)
-    if is_binary and watched != ACCURACY:
-        return AUROC
-    if any(metrics.has_accuracy for metrics in results):
-        return ACCURACY
-    return None
+    has_binary_auroc = any(metrics.auroc is not None and find_confusion(metrics) for metrics in results)
+    has_accuracy = any(metrics.has_accuracy for metrics in results)
+    return choose_metric(watched, has_binary_auroc=has_binary_auroc, has_accuracy=has_accuracy)
 
 
-def compare_models(site: SiteResult, metric: MetricSpec | None) -> dict[tuple[str, str], Verdict]:
-    """Return a verdict for each of ``PAIRS`` that the site has. It is clear only if the 95 % intervals are disjoint."""
-    models = models_of(site)
-    verdicts: dict[tuple[str, str], Verdict] = {}
-    for name, baseline_name in PAIRS:
-        model = models[name]
-        baseline = models[baseline_name]
-        if model is not None and baseline is not None:
-            interval = _find_interval(site, model, metric)
-            baseline_interval = _find_interval(site, baseline, metric)
-            verdicts[name, baseline_name] = _compare_intervals(interval, baseline_interval)
-    return verdicts
-
-
-def _compare_intervals(interval: Interval | None, baseline: Interval | None) -> Verdict:
-    if interval is None or baseline is None:
-        return "unclear"
-    if interval.lower > baseline.upper:
-        return "better"
-    if interval.upper < baseline.lower:
-        return "worse"
-    return "unclear"
+def compare_models(site: SiteResult, metric: MetricSpec | None) -> dict[Pair, Verdict]:
+    """Return a verdict for each pair of models that the site has."""
+    models = {name: metrics for name, metrics in models_of(site).items() if metrics is not None}
+    return compare_intervals({name: _find_interval(site, metrics, metric) for name, metrics in models.items()})
 
 
 def _find_interval(site: SiteResult, metrics: Metrics, metric: MetricSpec | None) -> Interval | None:

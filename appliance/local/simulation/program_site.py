@@ -101,6 +101,10 @@ class ProgramSite:
         self.evaluation_failure = ""
         """Why the program has last submitted work without metrics; empty if it never has."""
         self.has_repeated_persons = False
+        self.is_restartable = False
+        """See ``Assignment``. The program declares it with its initial model."""
+        self.has_small_class = False
+        """See ``SharedPersons``, for the latest work."""
         self.without_advance_s = 0.0
         """The longest time for which the latest work did not advance. As on a node, the start-up does not count."""
         self.device = ""
@@ -195,6 +199,8 @@ class ProgramSite:
             self.device = assignment.device
         self._has_trained |= order.kind == TRAINING_ROUND
         self.has_repeated_persons |= assignment.persons.max_rows > 1
+        self.is_restartable |= assignment.is_restartable
+        self.has_small_class = assignment.persons.has_small_class
         weights = self._updates.weights.require(result.digest, "the program's result")
         self._updates.discard_weights(result.digest)
         self._notices = merge_notices(self._notices, assignment.notices)
@@ -312,8 +318,11 @@ class ProgramSite:
         with contextlib.suppress(OperatorError):  # ``execute`` gets the same error from the assignment
             self._queue.run(assignment)
 
+    def _create_program(self) -> Program:
+        return Program(self._study, self._bundle, self.settings, self._folder)
+
     def _start_program(self) -> Program:
-        self._program = Program(self._study, self._bundle, self.settings, self._folder)
+        self._program = self._create_program()
         self._program.trial_boundary = self._trial_boundary
         self._program.variables[SIMULATION_VARIABLE] = "1"
         echo = None if self._uses_terminal else LineEcho(self._label)

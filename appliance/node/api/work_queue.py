@@ -15,7 +15,7 @@ from appliance.common.log_throttle import Throttle
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
-from appliance.federation.runtime.job_dependencies import FailedWork, StudyCode
+from appliance.federation.runtime.job_dependencies import AloneTraining, FailedWork, StudyCode
 from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.data_reports import DataReportStore
@@ -82,6 +82,7 @@ class WorkQueue:
         idle_policy: limits on the trainer's local work while there is no assignment.
         info: this site's name and its studies. The node keeps it up to date.
         code: the studies' bundles and ServerApps. The node sets it once it runs.
+        alone: the studies that the trainer trains by itself. The node sets it once it runs.
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
         readiness: whether this site can run each study that it has approved.
         program_data: the trainer's report on the data of the script or app that it runs, by the study's digest.
@@ -113,6 +114,7 @@ class WorkQueue:
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
         self.code: StudyCode | None = None
+        self.alone: AloneTraining | None = None
         self.problems: tuple[SiteProblem, ...] = ()
         self.failed_attempts: dict[StudyName, int] = {}
         self.failure_kinds: dict[StudyName, str] = {}

@@ -1,25 +1,24 @@
 """Keeps each site's last failure with its study, and delivers the tracebacks that this site's operator releases.
 
-Each node sends its own records to each peer, until that peer has stored them. A record therefore reaches a node that
-was down, and stays readable while its site is down. A traceback goes only to its recipients.
+A traceback goes only to its recipients.
 """
 
-import asyncio
-import math
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.common.shell import format_command
-from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.runtime.handler import Context
 from appliance.federation.runtime.job_dependencies import FailedWork
 from appliance.federation.storage.study_archive import StudyArchive
 from appliance.federation.studies.state import StudyState
 from appliance.node.handlers.bundles import BundleHandler
-from appliance.node.handlers.failure_store import FailureStore
+from appliance.node.handlers.record_store import RecordStore
+from appliance.node.handlers.site_records import RecordHandler, record_digest
 from appliance.protocol.failure_reports import (
     PRIVATE_REFUSAL,
     FailedRevision,
@@ -31,12 +30,10 @@ from appliance.protocol.failure_reports import (
 )
 from appliance.protocol.model_metadata import INITIAL_MODEL
 
-SYNC_INTERVAL_S = 2.0
-MAX_REPORTS_PER_SYNC = 4
-"""For each peer. A restarted node sends all of its records again, and must not use up its rate limit."""
+_decoder = msgspec.msgpack.Decoder(dict[NodeName, FailureRecord])
 
 
-class FailureHandler(Handler):
+class FailureHandler(RecordHandler[FailureRecord]):
     """Runs on the event loop.
 
     Args:
@@ -52,33 +49,18 @@ class FailureHandler(Handler):
         bundles: BundleHandler,
         archive: StudyArchive,
     ) -> None:
-        super().__init__(context)
-        self.store = FailureStore(directory)
+        super().__init__(context, RecordStore(directory, _decoder), archive)
         self._take_failed_work = take_failed_work
         self._bundles = bundles
-        self._archive = archive
-
-        self._acknowledged: dict[NodeName, dict[str, FailureRecord]] = {}
-        self._seen_starts: set[str] = set()
-        self._next_sync_at = -math.inf
-        self._write_lock = asyncio.Lock()
-
-    def on_studies_changed(self) -> None:
-        self._seen_starts.update(self._core.studies.index.names_by_start)
 
     def tick(self) -> None:
         for failed in self._take_failed_work():
             self._record(failed)
+        super().tick()
 
-        now = self._clock()
-        if now < self._next_sync_at or not (self.store.latest or self.store.has_unwritten):
-            return
-        self._next_sync_at = now + SYNC_INTERVAL_S
-
-        self._remove_deleted()
-        if self.store.has_unwritten and not self._write_lock.locked():
-            self._executor.spawn(self._write_or_report())
-        self._send_reports()
+    def find_record(self, state: StudyState, site: NodeName) -> FailureRecord:
+        """Return a site's record, which is empty if there is none."""
+        return self.store.get(state.start, site) or FailureRecord()
 
     # --- this site's records -----------------------------------------------------------------------------------------
 
@@ -99,7 +81,7 @@ class FailureHandler(Handler):
                 file = self._bundles.read_cached(bundle).paths[raised.file]
                 failure = replace(failure, file=file, line=raised.line)
 
-        record = self.store.get(state.start, self._core.node)
+        record = self.find_record(state, self._core.node)
         self._set_own(state, replace(record, failure=failure))
 
     async def release(self, study: StudyName, started_at: float, traceback: ReleasedTraceback) -> None:
@@ -110,38 +92,18 @@ class FailureHandler(Handler):
         if state.study.privacy.epsilon is not None:
             raise OperatorError(f"{study} is a private study: {PRIVATE_REFUSAL}")
 
-        record = self.store.get(state.start, self._core.node)
+        record = self.find_record(state, self._core.node)
         self._set_own(state, replace(record, traceback=traceback))
         await self._write()
 
-    def _set_own(self, state: StudyState, record: FailureRecord) -> None:
-        self.store.set(state.start, self._core.node, record)
-        self._next_sync_at = -math.inf  # a failure should arrive before the study finishes without this site
+    def _send_report(self, peer: NodeName, start: str, record: FailureRecord) -> None:
+        self._mesh.send(peer, FailureReport(start=start, record=record))
 
-    def _send_reports(self) -> None:
-        node = self._core.node
-        starts = self._core.studies.index.names_by_start
-        own = {start: sites[node] for start, sites in self.store.latest.items() if node in sites and start in starts}
+    def _for_peer(self, record: FailureRecord, peer: NodeName) -> FailureRecord:
+        return record.for_site(peer)
 
-        # A peer that was down may return from a backup.
-        peers = self._consensus.live_peers().intersection(self._mesh.peers)
-        self._acknowledged = {peer: self._acknowledged.get(peer, {}) for peer in sorted(peers)}
-
-        for peer, acknowledged in self._acknowledged.items():
-            due = [start for start, record in own.items() if acknowledged.get(start) != record.for_site(peer)]
-            for start in due[-MAX_REPORTS_PER_SYNC:]:
-                self._mesh.send(peer, FailureReport(start=start, record=own[start].for_site(peer)))
-
-    def _on_ack(self, peer: NodeName, ack: FailureAck) -> None:
-        acknowledged = self._acknowledged.get(peer)
-        if acknowledged is None or ack.start not in self.store.latest:
-            return
-
-        sent = self.store.get(ack.start, self._core.node).for_site(peer)
-        if ack.digest == sent.digest:
-            acknowledged[ack.start] = sent
-        else:  # an earlier report has overtaken a later one
-            acknowledged.pop(ack.start, None)
+    def _for_archive(self, record: FailureRecord) -> FailureRecord:
+        return FailureRecord(failure=record.failure)
 
     # --- the peers' records ------------------------------------------------------------------------------------------
 
@@ -150,7 +112,7 @@ class FailureHandler(Handler):
         if isinstance(message, FailureReport):
             self._on_report(peer, message)
         else:
-            self._on_ack(peer, message)
+            self._on_ack(peer, message.start, message.digest)
 
     def _on_report(self, peer: NodeName, report: FailureReport) -> None:
         record = report.record
@@ -163,12 +125,12 @@ class FailureHandler(Handler):
 
         # The peer repeats its report, so a later copy finds the record on the disk.
         if self.store.is_durable(report.start, peer):
-            self._mesh.send(peer, FailureAck(start=report.start, digest=record.digest))
+            self._mesh.send(peer, FailureAck(start=report.start, digest=record_digest(record)))
 
     def traceback(self, study: StudyName, site: NodeName) -> ReleasedTraceback:
         """Return the traceback that a site has released to this one. Raises OperatorError if there is none."""
         state = self._require_state(study)
-        traceback = self.store.get(state.start, site).traceback
+        traceback = self.find_record(state, site).traceback
         if traceback is not None:
             return traceback
 
@@ -185,37 +147,6 @@ class FailureHandler(Handler):
         if state is None:
             raise OperatorError(f"there is no study {study}", remedy="see p2pfl-node study list")
         return state
-
-    # --- storage -----------------------------------------------------------------------------------------------------
-
-    def _remove_deleted(self) -> None:
-        """Remove the records of deleted studies. An archived study keeps its failures, but no traceback."""
-        deleted = self.store.latest.keys() - self._core.studies.index.names_by_start.keys()
-        if not self._core.freshness.was_ever_current:  # the log may not have reached a study's start yet
-            deleted &= self._seen_starts
-        if not deleted:
-            return
-
-        archived = {item.state.start for item in self._archive.by_name(self._core.studies).values()}
-        for start in deleted - archived:
-            self.store.remove(start)
-        for start in deleted & archived:
-            for site, record in self.store.latest[start].items():
-                self.store.set(start, site, FailureRecord(failure=record.failure))
-
-        for acknowledged in self._acknowledged.values():
-            for start in deleted:
-                acknowledged.pop(start, None)
-
-    async def _write(self) -> None:
-        async with self._write_lock:
-            await self._executor.to_thread(self.store.prepare_write())
-
-    async def _write_or_report(self) -> None:
-        try:
-            await self._write()
-        except OperatorError as error:  # the next sync tries again
-            self._executor.report_fault("state", error)
 
 
 def _find_revision(state: StudyState, digest: Digest) -> FailedRevision | None:

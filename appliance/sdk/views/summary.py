@@ -8,6 +8,8 @@ from appliance.common.ids import Digest, NodeName, Version
 
 Role = Literal["internal", "external", "mixed", "unknown"]
 """An ``internal`` site has trained or selected the model, and an ``external`` site has done neither."""
+ModelName = Literal["alone", "global", "personalized"]
+Verdict = Literal["better", "worse", "unclear"]
 
 
 class Estimate(Struct, frozen=True, kw_only=True):
@@ -98,6 +100,43 @@ class SitePart(Struct, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class SiteGain(Struct, frozen=True, kw_only=True):
+    """One site's models on its own validation set.
+
+    Attributes:
+        state: ``absent`` if the site has not approved the study. With ``other rows``, its data or its validation set
+            has changed since the study. Only ``done`` has estimates.
+        state_text: for display; empty if the state is ``done``.
+        version: that of the global model; None if the site has evaluated none.
+        estimates: by model, and then by the keys of ``Gains.metrics``.
+        verdicts: by ``MODEL_vs_BASELINE``. Only disjoint intervals of ``Gains.tested_metric`` give a clear verdict.
+    """
+
+    site: NodeName
+    state: Literal["pending", "done", "few samples", "other rows", "failed", "absent"]
+    state_text: str = ""
+    samples: int | None = None
+    version: Version | None = None
+    estimates: dict[ModelName, dict[str, Estimate]] = {}
+    verdicts: dict[str, Verdict] = {}
+
+
+class Gains(Struct, frozen=True, kw_only=True):
+    """Each training site's metrics if it trains alone, with the last global model, and with its personalized model.
+
+    Attributes:
+        models, metrics: the label of each model and each metric that a site has, by its key.
+        tested_metric: the key of the metric by which the models are compared; None if none has an interval.
+        notes: the verdicts as sentences, and what limits them.
+    """
+
+    models: dict[ModelName, str] = {}
+    metrics: dict[str, str] = {}
+    tested_metric: str | None = None
+    sites: list[SiteGain] = []
+    notes: list[str] = []
+
+
 class ResultSummary(Struct, frozen=True, kw_only=True):
     """The result of a study's best model, and whom it describes.
 
@@ -119,6 +158,7 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
         notes: sentences that a reader needs to interpret the figures. They end with ``StudyView.shared_notes``.
         detail_notes: the ``notes`` that a short display of the groups' main metrics can omit.
         method_notes: the ``notes`` that describe the method, and say nothing about this result.
+        gains: who gains from the study; None unless it has ``privacy.site_gains``.
     """
 
     study: str
@@ -138,3 +178,4 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
     notes: list[str] = []
     detail_notes: list[str] = []
     method_notes: list[str] = []
+    gains: Gains | None = None

@@ -17,6 +17,7 @@ WORKSPACES_DIR = "programs"
 CHECKPOINT_DIR = "checkpoint"
 CACHE_DIR = "data"
 KEPT_STATE_PREFIX = "kept-"
+ALONE_STATE_PREFIX = "alone-"
 SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 """Identifies the files that ``add_file`` has added to a workspace. All others are the program's own."""
 
@@ -29,6 +30,18 @@ def revision_workspace_path(trainer_dir: Path, name: str, digest: str) -> Path:
     """Return ``workspace_path`` for a revision whose settings may be gone."""
     short_digest = digest.removeprefix("sha256:")[:12]
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{name}-{short_digest}"
+
+
+def alone_workspace_path(trainer_dir: Path, study: Study) -> Path:
+    """Return the workspace in which a study's script trains by itself."""
+    workspace = workspace_path(trainer_dir, study)
+    return workspace.with_name(f"{workspace.name}.alone")
+
+
+def alone_state_path(trainer_dir: Path, ending: Digest) -> Path:
+    """Return the directory with the unfinished work of an ``AloneOrder``."""
+    hex_digest = ending.removeprefix("sha256:")
+    return trainer_dir.absolute() / CHECKPOINT_DIR / f"{ALONE_STATE_PREFIX}{hex_digest}"
 
 
 def cache_path(trainer_dir: Path, study: Study, *, has_other_datasets: bool = False) -> Path:

@@ -10,6 +10,7 @@ import msgspec
 
 from appliance.common.errors import ApplianceError, OperatorError
 from appliance.common.ids import Digest, Monotonic
+from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.trainer.process.dry_run_process import REQUEST_TIMEOUT_S
 from appliance.trainer.process.supervisor import clean_up_child, fork_child
@@ -51,6 +52,17 @@ class PersonalProcess:
             except (ApplianceError, OSError, msgspec.MsgspecError) as error:
                 log.warning("can't continue a script's personal epochs: %s", error)
         return self._child is not None
+
+    def precedes(self, study: Study) -> bool:
+        """Return whether training a study alone must wait for any script's end, or for its own personal epochs.
+
+        Raises StateError.
+        """
+        own = OwnModel(self._setup.directory, study)
+        if own.is_pending and self._failures[study.digest] < MAX_FAILURES:
+            return True
+        scripts = [own, *find_pending(self._setup.directory)]
+        return self._child is not None or any(each.is_script_running() for each in scripts)
 
     def _poll_child(self, pid: int, study: Digest, *, stopping: bool) -> None:
         exited_pid, status = os.waitpid(pid, os.WNOHANG)

@@ -70,13 +70,20 @@ class ProgramData:
         *,
         skipped: Collection[Path] = (),
         repeated: RepeatedChanges | None = None,
+        is_read_only: bool = False,
     ) -> None:
-        """``skipped`` has directories that hold no data. ``repeated`` outlasts the runs of the study's program."""
+        """
+        Args:
+            skipped: directories that hold no data.
+            repeated: outlasts the runs of the study's program.
+            is_read_only: whether to leave the study's record as it is, because this run does not train the study.
+        """
         self._directory = trainer_dir
         self._study = order.study
         self._watch = watch
         self._path = self._record_path(order.study)
-        self._is_amendment_trial = order.kind == INITIAL_MODEL and bool(order.study.amends)
+        is_amendment_trial = order.kind == INITIAL_MODEL and bool(order.study.amends)
+        self._is_read_only = is_read_only or is_amendment_trial
         self._next_check_at = 0.0
         self._packages: dict[str, str] = {}
         self._program: Program | None = None
@@ -96,7 +103,8 @@ class ProgramData:
                 self._record = stored
             self._record = replace(self._record, started_at=order.started_at)
 
-        if revision != self._record.revision or self._record.report.needs_restart:
+        self.has_changed_since_last_run = revision != self._record.revision or self._record.report.needs_restart
+        if self.has_changed_since_last_run:
             self._record_change(revision, needs_restart=False)
         elif revision >= 0:
             self._save()
@@ -250,7 +258,7 @@ class ProgramData:
         self._save()
 
     def _save(self) -> None:
-        if self._is_amendment_trial:  # the record belongs to the revision that trains
+        if self._is_read_only:  # the record belongs to the run that trains
             return
         prepare_directory(self._path.parent)
         write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(self._record))

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from appliance.common.ids import start_id
+from appliance.node.handlers.site_records import record_digest
 from appliance.protocol.base import wire_tag
 from appliance.protocol.data_descriptions import (
     DataDescription,
@@ -23,6 +24,7 @@ from appliance.protocol.failure_reports import (
     ReleasedTraceback,
     SiteFailure,
 )
+from appliance.protocol.gain_reports import Figures, GainAck, GainRecord, GainReport
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
     ColumnTotals,
@@ -149,6 +151,10 @@ Message = (
     | LegacyEntryPart
 )
 FAILED_REVISION = FailedRevision(number=2, digest=DIGEST, by="node1")
+FIGURES = Figures(watched=0.5, accuracy=0.75, auroc=0.875, loss=0.5)
+GAIN_RECORD = GainRecord(
+    ending=DIGEST, state="done", samples=60, events=20, version=3, alone=FIGURES, global_model=FIGURES
+)
 FAILURE_RECORD = FailureRecord(
     failure=SiteFailure(revision=FAILED_REVISION, work="train", round=3, exception="KeyError", file="a.py", line=7),
     traceback=ReleasedTraceback(revision=FAILED_REVISION, at=1.8e9, recipients=("node0", "node1"), text="KeyError: 2"),
@@ -209,7 +215,9 @@ MESSAGES: dict[str, list[Message]] = {
         DescriptionsRequest(ID),
         DescriptionsReply(ID, encode_descriptions({"loans": DESCRIPTION})),
         FailureReport(start_id(DIGEST, 1.8e9), FAILURE_RECORD),
-        FailureAck(start_id(DIGEST, 1.8e9), FAILURE_RECORD.digest),
+        FailureAck(start_id(DIGEST, 1.8e9), record_digest(FAILURE_RECORD)),
+        GainReport(start_id(DIGEST, 1.8e9), GAIN_RECORD),
+        GainAck(start_id(DIGEST, 1.8e9), record_digest(GAIN_RECORD)),
         NodeReport("c", "0.5.0", 1.8e9, 1.9e9, programs=SitePrograms(("loans",), "trainer")),
         ForwardedRequest(ID, RollBack(6, "loans")),
         ForwardedRequest(ID, StartStudy(START.study, InitialModel(DIGEST, has_own_loop=True))),

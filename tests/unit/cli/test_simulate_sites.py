@@ -14,10 +14,10 @@ from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.jobs import runner
 from appliance.jobs.child_process import child_worker
-from appliance.jobs.simulation.comparison import AUROC, choose_tested_metric, compare_models
+from appliance.jobs.simulation.comparison import choose_tested_metric, compare_models
 from appliance.jobs.simulation.kept_results import directory_names
 from appliance.local.simulation.site_result import SiteResult
-from appliance.protocol.metrics import ACCURACY, LOSS
+from appliance.protocol.metrics import ACCURACY, AUROC, LOSS
 from appliance.protocol.model_metadata import Metrics
 
 SCRIPT = """\
