@@ -116,7 +116,7 @@ class VariantApprover(Handler):
 
     def coverage_of(self, state: StudyState) -> Coverage:
         """Return the coverage of a study that has started. It is empty unless the study waits for this site."""
-        if state.state == "finished" or not state.undecided_sites([self._core.node]):
+        if state.state == "finished" or self._core.node not in state.undecided_sites([self._core.node]):
             return Coverage()
         return self.find_coverage(state.study.as_approved, state.started_by, state.initial)
 

@@ -59,7 +59,7 @@ class AutoApprover:
     ) -> list[SubmitRequest]:
         """Return the request for the first missing approval that the site has not refused, if an attempt is due."""
         for subject, at in self._find_undecided(studies):
-            study = subject.study
+            study = subject.study.as_approved
             can_accept_bundle = self._accept_code and subject.initial.bundle in self._stored
             if study.privacy.lowers_validation_minimum or (study.task.bundle and not can_accept_bundle):
                 continue

@@ -367,10 +367,11 @@ class StudyState:
 
     def find_approval_error(self, site: NodeName) -> str:
         """Return why the study has no room for this site; otherwise an empty string."""
+        study = self.study.as_approved
         approvers = self.approvers(self.approvals) | {site}
-        included = filter(self.study.includes, approvers)
-        training_sites = self.study.training_sites(included)
-        return find_compression_error(self.study, len(training_sites))
+        included = filter(study.includes, approvers)
+        training_sites = study.training_sites(included)
+        return find_compression_error(study, len(training_sites))
 
     def record_decision(self, site: NodeName, next_round: Round, *, approves: bool) -> None:
         """Record a site's approval or refusal. An analysis fails if a site that it has summed refuses."""

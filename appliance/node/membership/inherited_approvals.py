@@ -36,7 +36,7 @@ class InheritedApprovals:
         """Return whether this site must approve a study, although the log has an approval under its name."""
         if state.state == "finished" or not state.approvals.get(self._core.node):
             return False
-        if state.digest in self._own or is_automatic(state.study, self._settings):
+        if state.digest in self._own or is_automatic(state.study.as_approved, self._settings):
             return False
         return self._is_name_reused() and not self._has_approval_file(state.study.as_approved)
 

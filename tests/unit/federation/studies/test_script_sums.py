@@ -7,6 +7,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
+from appliance.federation.rounds.automatic_requests import AutoApprover
 from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.runnable import is_runnable
 from appliance.federation.studies.state_machine import Studies
@@ -151,3 +152,10 @@ def test_differing_calls_end_the_study_with_both_shapes():
     assert log.state.state == "finished"
     assert "float[2]" in log.state.state_reason
     assert "float[3]" in log.state.state_reason
+
+
+@pytest.mark.parametrize(("minimum", "approvals"), [(UNSET, 1), (2, 0)])
+def test_automatic_approval_judges_the_settings_of_the_training(minimum, approvals):
+    log = Log()
+    assert not log.start(replace(STUDY, privacy=Privacy(sites=SITES, min_validation_samples=minimum)))
+    assert len(AutoApprover("b", {CODE}, accept_code=True).poll(log.studies, 0.0)) == approvals
