@@ -1,10 +1,14 @@
 """A script sums over real nodes before it trains, under its study's one approval."""
 
 import contextlib
+import os
 import re
+import runpy
+import signal
 from pathlib import Path
 
 import pytest
+import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
@@ -108,3 +112,50 @@ def test_totals_shape_the_model_reach_a_late_site_and_survive_no_change(tmp_path
         assert waited.returncode == 1
         assert re.findall(r"float\[\d\]", waited.stdout)[-2:] == ["float[2]", "float[1]"]
         assert any(line.startswith("FAILED") for line in verify_evidence(cluster, "second"))
+
+
+@pytest.mark.release
+def test_one_approval_leads_from_a_common_scaler_to_the_table_despite_kills(tmp_path):
+    sites = [f"node{number}" for number in range(4)]
+    tables = [path.read_text() for path in HOSPITALS]
+    hold = tmp_path / "hold"
+    hold.touch()
+    wait = f"    while os.path.exists({str(hold)!r}):\n        __import__('time').sleep(0.05)\n"
+    code = EXAMPLE.read_text().replace("    squares = ", f"{wait}    squares = ")
+    example = runpy.run_path(EXAMPLE)
+
+    with cluster_with(tmp_path, [*tables, tables[1]]) as cluster:
+        options = [f"--site={site}" for site in sites]
+        start(cluster, "heart", code, "--rounds", 3, *options, "--", "--epochs", 3)
+        approve(cluster, "heart", sites[1:])
+        until(lambda: cluster.view("heart").sums == 1, "the first sum", within_s=240)
+
+        leader = cluster.wait_leader()
+        site = next(cluster[name] for name in reversed(sites) if name != leader.name)
+        for node in (leader, site):
+            node.kill()
+        for pid in cluster.processes("train.py"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        cluster.start(leader.name, site.name)
+        hold.unlink()
+        cluster.run("study", "wait", "heart")
+
+        model = export(cluster, "heart")
+        rows = [example["read"](path)[0] for path in HOSPITALS]
+        pooled = torch.cat([each[torch.arange(len(each)) % 3 != 0] for each in rows])
+        mean, std = example["fit_scaler"](pooled)
+        torch.testing.assert_close((model["mean"], model["std"]), (mean.float(), std.float()), rtol=0, atol=0)
+        assert not [line for line in verify_evidence(cluster, "heart") if "UNSIGNED" in line]
+
+        network = example["Network"](torch.zeros(10), torch.zeros(10))
+        network.load_state_dict(model)
+        x, y = example["read"](tmp_path / "node4.csv")
+        assert (network(x).argmax(1) == y).float().mean() > 0.7
+
+        cluster.run("study", "new", "exam", "--evaluate", "heart", "--site=node0", "--site=node1", "--site=node4")
+        cluster.run("study", "start", "exam.toml")
+        approve(cluster, "exam", ["node1", "node4"])
+        cluster.run("study", "wait", "exam")
+        results = cluster.view("exam").site_results
+        assert results["node4"].metrics == results["node1"].metrics
