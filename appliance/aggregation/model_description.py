@@ -5,7 +5,7 @@ Models that were started before protocol 3 have none, and their roles follow fro
 """
 
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 import numpy as np
@@ -26,6 +26,7 @@ from appliance.protocol.model_metadata import ModelLayout, TensorLayout, TensorR
 
 DESCRIPTION_KEY = "tensors"
 _FORMAT = "p2pfl-node 1"
+BUFFER_ROLES = ("statistic", "counter")
 
 
 class TensorDescription(Struct, frozen=True, array_like=True):
@@ -34,6 +35,19 @@ class TensorDescription(Struct, frozen=True, array_like=True):
     name: str
     dtype: Annotated[str, Meta(pattern=r"^[a-z0-9_]{1,32}\Z")]
     role: TensorRole
+
+
+class BufferCheck(Struct, frozen=True, array_like=True):
+    """What the sites compare a buffer's first values with (``appliance.site.buffer_checks``).
+
+    Attributes:
+        fill: the value of all its elements, which the initial model has; None if that model withholds the buffer.
+        rounding: the relative error that the check digits tolerate.
+    """
+
+    fill: Literal[0, 1] | None = None
+    rounding: Annotated[float, Meta(ge=1e-9, le=1)] = 1.0
+    digits: Annotated[tuple[Annotated[int, Meta(ge=0, le=15)], ...], Meta(max_length=8)] = ()
 
 
 class Description(Struct, frozen=True, omit_defaults=True):
@@ -47,6 +61,8 @@ class Description(Struct, frozen=True, omit_defaults=True):
         tied: maps each further name of a tied tensor in the network's state dict to its name in ``tensors``.
         omitted: the number of other entries that the state dict needs: frozen, constant or local tensors.
         unfrozen: the names of the tensors that are missing from the model that ``study.initial`` names.
+        checks: for each of ``tensors``, its check if it is a buffer. Empty unless a script has started the study
+            without ``initial``.
     """
 
     tensors: tuple[TensorDescription, ...]
@@ -55,6 +71,13 @@ class Description(Struct, frozen=True, omit_defaults=True):
     tied: dict[str, str] = {}
     omitted: Annotated[int, Meta(ge=0)] = 0
     unfrozen: tuple[str, ...] = ()
+    checks: tuple[BufferCheck | None, ...] = ()
+
+    @property
+    def buffers(self) -> dict[str, BufferCheck]:
+        """The checks by name, in the network's order."""
+        pairs = zip(self.tensors, self.checks, strict=False)
+        return {tensor.name: check for tensor, check in pairs if check is not None and tensor.role in BUFFER_ROLES}
 
     def to_metadata(self) -> Metadata:
         fields = {"format": _FORMAT, **msgspec.to_builtins(self)}

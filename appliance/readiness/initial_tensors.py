@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from appliance.aggregation.model_description import read_layout_with_roles, role_by_name, role_of
-from appliance.aggregation.script_metadata import SCRIPT_EPOCHS_KEY, ScriptMetadata
+from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import network_arrays, read_layout, read_metadata
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
@@ -29,8 +29,12 @@ def report_initial_tensors(model: bytes, update: bytes | None, base: BaseModel |
     if not tensors:
         return []
 
-    text = "if this site starts the study, all members get its initial weights and buffers"
-    if ScriptMetadata.decode(read_metadata(model)).local:
+    script = ScriptMetadata.decode(read_metadata(model))
+    uses_federate = bool(script.format)
+    text = "if this site starts the study, all members get its initial weights"
+    if not uses_federate:
+        text += " and buffers"
+    if script.local:
         text += " that are not in local="
     parameters = [tensor.name for tensor in tensors if role_of(tensor) == "parameter"]
     # Nothing shows where values come from. An author has initialized these parameters, and a library most others.
@@ -38,13 +42,12 @@ def report_initial_tensors(model: bytes, update: bytes | None, base: BaseModel |
         text += f", including {_format_names(custom)}"
     lines = report_rows("initial", textwrap.wrap(text, 66))
 
-    if update is not None and (unchanged := _find_unchanged_buffers(tensors, model, update)):
-        remedy = "register_buffer(..., persistent=False)"
-        if SCRIPT_EPOCHS_KEY in read_metadata(model):
-            remedy = f'the argument local=["{escape_unprintable(unchanged[0])}"]'
+    if update is None or uses_federate:
+        return lines
+    if unchanged := _find_unchanged_buffers(tensors, model, update):
         warning = (
             f"training left these buffers unchanged: {_format_names(unchanged)}. All members would get their values. "
-            f"If one comes from this site's data, keep it here with {remedy}."
+            "If one comes from this site's data, keep it here with register_buffer(..., persistent=False)."
         )
         lines.append(format_warning(warning))
     return lines

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from appliance.aggregation.withheld_buffers import require_buffers
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.frames import FIELDS_SEPARATOR, FRAME_SEPARATOR, decode_frame, encode_frame
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
@@ -625,7 +626,9 @@ class Node:
         if isinstance(version, str) and view.data.selection_warning:
             log.warning("%s: %s", view.name, view.data.selection_warning)
         log.info("loading %s", describe_version(version, entry))
-        return decode_weights(self._api.model(entry))
+        model = self._api.model(entry)
+        require_buffers(model)
+        return decode_weights(model)
 
     def report(self, study: str, out: Path | str) -> Path:
         """Write a study's report, tables and plots to the directory ``out``, and return that directory."""

@@ -8,8 +8,16 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 
-from appliance.aggregation.model_description import Description, TensorDescription, read_description, role_by_name
+from appliance.aggregation.model_description import (
+    BUFFER_ROLES,
+    BufferCheck,
+    Description,
+    TensorDescription,
+    read_description,
+    role_by_name,
+)
 from appliance.aggregation.serialization import (
     STATE_PREFIX,
     Arrays,
@@ -18,10 +26,12 @@ from appliance.aggregation.serialization import (
     read_network_layout,
     serialize_arrays,
 )
+from appliance.aggregation.withheld_buffers import find_withheld, placeholder, require_buffers
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import compute_digest
 from appliance.common.zero_copy import Buffer
 from appliance.protocol.model_metadata import TensorRole
+from appliance.site.buffer_checks import describe_buffer
 from appliance.site.float32_conversion import dtype_name, is_integer_dtype, split_tensor
 from appliance.site.wrapped_tensors import inner_tensors
 
@@ -99,14 +109,24 @@ class DeclaredTensors:
         return serialize_arrays(*self.initial_tensors(untrained, given, metadata))
 
     def initial_tensors(
-        self, untrained: Arrays, given: bytes | memoryview | None, metadata: Metadata | None = None
+        self,
+        untrained: Arrays,
+        given: bytes | memoryview | None,
+        metadata: Metadata | None = None,
+        *,
+        withholds_buffers: bool = False,
     ) -> tuple[Arrays, Metadata]:
         """Return the tensors of a study's initial model, and its metadata with their description.
 
         Args:
             untrained: the initial values of the exchanged tensors. It needs only the tensors that ``given`` lacks.
             given: the model that the study's ``initial`` names; None if the study has no ``initial``.
+            withholds_buffers: whether the model has checks instead of this site's buffers. It then accepts a ``given``
+                that withholds them too.
         """
+        if given is not None and not withholds_buffers:
+            require_buffers(given)
+
         if given is None:
             origin = None
             arrays = {name: untrained[name] for name in self.tensors}
@@ -115,6 +135,11 @@ class DeclaredTensors:
             arrays = self._tensors_from_given(untrained, given, origin)
 
         description = self._describe(arrays, origin)
+        if given is not None and origin is not None and find_withheld(given):
+            checks = origin.buffers
+            description = replace(description, checks=tuple(checks.get(each.name) for each in description.tensors))
+        elif given is None and withholds_buffers:
+            description = _withhold_buffers(arrays, description)
         metadata = metadata or {}
         return arrays, {**metadata, **description.to_metadata()}
 
@@ -256,6 +281,22 @@ class DeclaredTensors:
                 in_study = list(shapes[name]) if name in shapes else "absent"
                 at_site = list(own_shapes[name]) if name in own_shapes else "absent"
                 raise RemoteError(f"the tensor {name} is {in_study} in the study, and {at_site} at this site")
+
+
+def _withhold_buffers(arrays: Arrays, description: Description) -> Description:
+    """Replace the buffers in ``arrays`` with placeholders, and return the description with their checks."""
+    checks: list[BufferCheck | None] = []
+    for tensor in description.tensors:
+        if tensor.role not in BUFFER_ROLES:
+            checks.append(None)
+            continue
+
+        values = arrays[tensor.name]
+        check = describe_buffer(tensor.name, values, tensor.dtype)
+        checks.append(check)
+        if check.fill is None:
+            arrays[tensor.name] = placeholder(values.shape)
+    return replace(description, checks=tuple(checks)) if any(checks) else description
 
 
 def _role(name: str, dtype: str, statistics: Collection[str] | None) -> TensorRole:

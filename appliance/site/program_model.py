@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import sys
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -13,12 +14,16 @@ from appliance.aggregation.model_description import (
 )
 from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata
+from appliance.aggregation.withheld_buffers import find_withheld
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
+from appliance.site.buffer_checks import require_same_buffers
 from appliance.site.declared_tensors import DeclaredTensors
+from appliance.site.float32_conversion import from_float32
 from appliance.site.mapped_file import Content
 from appliance.site.payloads import EncodedWeights, Weights, decode_weights, encode_weights
 from appliance.site.tied_tensors import find_tied, without_tied
+from appliance.system.study_seed import release_study_seed
 
 
 class ProgramModel:
@@ -50,6 +55,8 @@ class ProgramModel:
         self._tensor_order = list(weights)
         self._own_ties = find_tied({name: weights[name] for name in self.declared.tensors})
         self._base_ties: Mapping[str, str] = {}
+        self._first_buffers: Arrays | None = None
+        """The values for a model's placeholders, once they have been compared."""
 
         self.has_initial_weights = initial is not None
         self.has_declared_tensors = self.has_initial_weights or statistics is not None or frozen is not None
@@ -58,10 +65,13 @@ class ProgramModel:
         """Return the tensors that the program must load.
 
         If an earlier study has replaced frozen tensors that ``base`` lacks, the result has their original values.
+        If ``base`` withholds buffers, the result has this site's.
         """
+        release_study_seed()  # for a program that shares its bundle with a script that uses ``federate``
         frozen = self.declared.frozen or {}
         weights = decode_weights(base, self.declared.tensors, restores_dtypes=restores_dtypes)
         self._base_ties = _read_ties(base)
+        weights |= self._fill_withheld(base, restores_dtypes=restores_dtypes)
 
         # Save the frozen tensors that the program is about to overwrite for the first time.
         unsaved = weights.keys() - self._original_frozen.keys()
@@ -74,6 +84,50 @@ class ProgramModel:
 
         ordered = {name: weights[name] for name in self._tensor_order if name in weights}
         return ordered | weights  # the tensors that ``initial`` lacks come last
+
+    def compare_buffers(self, base: Content) -> Arrays:
+        """Verify that this site's buffers begin like the starting site's, and return those that ``base`` checks."""
+        description = read_description(base)
+        checks = {} if description is None else description.buffers
+        if checks and not self.has_initial_weights:
+            raise OperatorError(
+                "this study's initial model lacks its buffers, because each site begins with its own",
+                remedy="pass the untrained weights as site.work(initial=...)",
+            )
+
+        dtypes = {name: tensor.dtype for name, tensor in self.declared.tensors.items()}
+        require_same_buffers(checks, self._initial_weights, dtypes)
+        self._first_buffers = {name: self._initial_weights[name] for name in checks}
+        return self._first_buffers
+
+    def adopt_buffers(self, buffers: Arrays) -> None:
+        """Use the buffers that an earlier process has compared."""
+        self._first_buffers = buffers
+
+    def _fill_withheld(self, base: Content, *, restores_dtypes: bool) -> Weights:
+        """Return this site's values for the placeholders of ``base``, in the form of ``decode_weights``."""
+        names = find_withheld(base)
+        description = read_description(base)
+        if not names or description is None:
+            return {}
+
+        buffers = self._first_buffers
+        if buffers is None or not buffers.keys() >= set(names):
+            buffers = self.compare_buffers(base)
+
+        torch = sys.modules.get("torch")
+        described = {tensor.name: tensor for tensor in description.tensors} | self.declared.tensors
+        filled: Weights = {}
+        for name in names:
+            values = buffers[name].copy()
+            filled[name] = torch.from_numpy(values) if torch else values
+            if restores_dtypes:
+                filled[name] = from_float32(filled[name], described[name].dtype)
+
+        for alias, name in description.tied.items():
+            if name in filled and alias in self.declared.tensors:
+                filled[alias] = filled[name]
+        return filled
 
     def initial_model(self, base: Content, weights: Mapping[str, Any] | None = None) -> Content:
         """Return a study's initial model.
@@ -93,7 +147,9 @@ class ProgramModel:
 
         try:
             declared = declared.without_tied(_read_ties(base) if base else ties)
-            arrays, metadata = declared.initial_tensors(untrained, memoryview(base) if base else None, self._metadata)
+            given = memoryview(base) if base else None
+            is_script = bool(ScriptMetadata.decode(self._metadata).format)
+            arrays, metadata = declared.initial_tensors(untrained, given, self._metadata, withholds_buffers=is_script)
         except RemoteError as error:
             remedy = self._explain_local_tensors(base)
             raise OperatorError(f"initial: this program trains another model: {error.reason}{remedy}") from None

@@ -38,7 +38,7 @@ _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12
 _MAX_SHOWN_IN_DIRECTORY = 3
 _INITIAL_MODEL_NOTE = (
-    "all members get the initial weights and buffers of the site that starts the study{exception}, so "
+    "all members get the initial weights of the site that starts the study{exception}, so "
     "they must not come from its data or from a private checkpoint"
 )
 

@@ -21,6 +21,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.problems.faults import SUSPECT_DATA
+from appliance.common.problems.studies import DIFFERING_BUFFER
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.config.config import load
@@ -425,6 +426,16 @@ def _require_can_finish(status: Status, name: StudyName, view: StudyView | None)
     for problem in view.problems:
         if problem.kind in ("study-paused", "server-app-failed"):
             raise OperatorError(f"{problem.what} {problem.todo} To resume: {with_config(problem.command)}")
+    _require_same_buffers(view)
+
+
+def _require_same_buffers(view: StudyView) -> None:
+    """Raise OperatorError if too few sites have the starting site's buffers."""
+    problems = [problem for problem in view.problems if problem.kind == DIFFERING_BUFFER.kind]
+    able = view.training_sites(view.sites) - {problem.node for problem in problems}
+    if problems and len(able) < view.needs:
+        stop = with_config(f"To stop it: p2pfl-node study stop {view.name}")
+        raise OperatorError(f"{problems[0].what} {problems[0].todo} {stop}", kind=DIFFERING_BUFFER.kind)
 
 
 def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str]]]:

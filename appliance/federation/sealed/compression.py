@@ -3,7 +3,7 @@
 ``float32`` sends the weights unchanged. ``float16`` and ``int8`` send the delta from the base model, divided by a
 per-tensor scale that maps the largest absolute delta to the largest quantized value. Deltas are small, so the same
 number of bits represents them more precisely than the weights. The scale also prevents overflow and underflow in
-float16.
+float16. A tensor with the role ``counter`` is sent unchanged, with a scale of 0.
 
 The quantization error of an update is its residual. The sender adds it to its next delta before quantizing (error
 feedback: Seide et al. 2014, "1-Bit Stochastic Gradient Descent", section 3), so the error is delayed rather than lost.
@@ -65,9 +65,16 @@ def encoded_layout(layout: ModelLayout, encoding: Encoding) -> ModelLayout:
         return layout
 
     dtype_name = _FORMATS[encoding].dtype_name
-    values = [TensorLayout(name=tensor.name, dtype=dtype_name, shape=tensor.shape) for tensor in layout]
+    values = []
+    for tensor in layout:
+        dtype = "F32" if _is_exact(tensor) else dtype_name
+        values.append(TensorLayout(name=tensor.name, dtype=dtype, shape=tensor.shape))
     scales = TensorLayout(name=SCALES_TENSOR, dtype="F32", shape=(len(layout),))
     return tuple(sorted([scales, *values], key=lambda tensor: tensor.name))
+
+
+def _is_exact(tensor: TensorLayout) -> bool:
+    return tensor.role == "counter"
 
 
 def encode(
@@ -98,12 +105,17 @@ def encode(
 
     check_layout(layout)
     number_format = _FORMATS[encoding]
-    scales = np.empty(len(layout), np.float32)
+    scales = np.zeros(len(layout), np.float32)
     encoded: dict[str, NDArray[Any]] = {SCALES_TENSOR: scales}
     new_residual: Arrays = {}
 
     for index, tensor in enumerate(layout):
         name = tensor.name
+        if _is_exact(tensor):
+            encoded[name] = arrays[name]
+            new_residual[name] = np.zeros(tensor.shape, np.float32)
+            continue
+
         tensor_residual = None if residual is None else residual[name]
         delta = _CorrectedDelta(trained=arrays[name], base=base[name], residual=tensor_residual)
         values, scale, error = _quantize(delta, number_format, keeps_sign=tensor.role == "statistic")
@@ -120,7 +132,7 @@ class EncodedUpdate:
 
     Attributes:
         values: each tensor's encoded values, as views into the received bytes.
-        scales: each tensor's scale; empty for ``float32``.
+        scales: each quantized tensor's scale; empty for ``float32``.
     """
 
     values: Mapping[str, LazyArray]
@@ -137,10 +149,7 @@ class EncodedUpdate:
         Args:
             base: the finite weights of the base model. Ignored for ``float32``.
         """
-        if not self.scales:
-            return dict(self.values)
-
-        weights: dict[str, LazyFloatArray] = {}
+        weights: dict[str, LazyFloatArray] = dict(self.values)
         for name, scale in self.scales.items():
             dequantize = functools.partial(_dequantize, scale)
             weights[name] = CombinedArray(base=base[name], update=self.values[name], combine=dequantize)
@@ -169,12 +178,15 @@ def parse_encoded(content: bytes | memoryview, layout: ModelLayout, encoding: En
     if not is_valid_scale.all():
         raise RemoteError("a scale of the update is negative or not finite")
     for tensor in layout:
-        if not _is_in_range(encoded[tensor.name], number_format.max_value):
-            raise RemoteError(f"the tensor {tensor.name} holds a value beyond {number_format.max_value:g}")
+        limit = float(_FLOAT32.max) if _is_exact(tensor) else number_format.max_value
+        if not _is_in_range(encoded[tensor.name], limit):
+            raise RemoteError(f"the tensor {tensor.name} holds a value beyond {limit:g}")
 
     return EncodedUpdate(
         values={tensor.name: encoded[tensor.name].reshape(-1) for tensor in layout},
-        scales={tensor.name: float(scale) for tensor, scale in zip(layout, scales, strict=True)},
+        scales={
+            tensor.name: float(scale) for tensor, scale in zip(layout, scales, strict=True) if not _is_exact(tensor)
+        },
     )
 
 

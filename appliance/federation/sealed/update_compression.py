@@ -5,9 +5,9 @@ import threading
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from appliance.aggregation.model_description import read_layout_with_roles
 from appliance.aggregation.serialization import Arrays, parse, parse_model, serialize
 from appliance.aggregation.update_validation import parse_update
+from appliance.aggregation.withheld_buffers import read_aggregated_layout
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import StudyName
 from appliance.federation.sealed.compression import encode
@@ -57,7 +57,7 @@ class UpdateEncoder:
             return update.weights
 
         content = self._models.require(update.base, "the base model")
-        layout = read_layout_with_roles(content)
+        layout = read_aggregated_layout(content)
         base = parse_model(content, layout)
 
         with self._lock:

@@ -17,6 +17,7 @@ from appliance.aggregation.serialization import network_arrays, read_metadata, r
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.aggregation.trees.monotone_check import verify_constraints
+from appliance.aggregation.withheld_buffers import require_buffers
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest
 from appliance.common.zero_copy import Buffer
@@ -113,6 +114,7 @@ class Export:
 
         if self.script_model is not None:
             return self._export_script_model(self.script_model, adapter_config)
+        self._require_buffers()
         if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model", remedy="remove --own")
         if self.form in PROGRAM_FORMATS:
@@ -190,6 +192,10 @@ class Export:
         if self.form == "peft":
             return self._export_adapter(adapter_config)
         return self.weights()
+
+    def _require_buffers(self) -> None:
+        if self.form != "committed" and task_type(self.study.task).runs_program:
+            require_buffers(self.model)
 
     def _verify_constraints(self) -> None:
         """Check the study's monotone constraints against every tree, and note them."""

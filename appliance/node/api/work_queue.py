@@ -657,7 +657,8 @@ class WorkQueue:
             kind = None
 
         failure: CodeFailure | msgspec.UnsetType = msgspec.UNSET
-        shares_code_failures = study.task.bundle and not study.privacy.epsilon
+        names_buffer = assignment.code_failure and assignment.code_failure.buffer is not msgspec.UNSET
+        shares_code_failures = (study.task.bundle or names_buffer) and not study.privacy.epsilon
         if has_failed and shares_code_failures:
             failure = assignment.code_failure
 

@@ -15,7 +15,7 @@ from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.common.problems import Problem
 from appliance.common.problems import cluster as table
 from appliance.common.problems import faults as fault_table
-from appliance.common.problems.studies import CODE_FAILED
+from appliance.common.problems.studies import CODE_FAILED, DIFFERING_BUFFER
 from appliance.node.status.cluster_health import (
     ELECTION_GRACE_S,
     blocking_sites,
@@ -171,7 +171,8 @@ def _find_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemV
 def _mark_code_failures(problems: list[ProblemView], local_node: NodeName) -> list[ProblemView]:
     """Mark the duplicates of a failure of a study's code. It explains an absence, and this site's fault says more."""
     absences = {problem.node: problem for problem in problems if problem.kind == table.ABSENCES["task"].kind}
-    failed_sites = {problem.node for problem in problems if problem.kind == CODE_FAILED.kind}
+    kinds = (CODE_FAILED.kind, DIFFERING_BUFFER.kind)
+    failed_sites = {problem.node for problem in problems if problem.kind in kinds}
     fault_kind = fault_table.ERRORS["training"].kind
     studies_with_fault = {problem.study for problem in problems if problem.kind == fault_kind}
 
@@ -180,7 +181,7 @@ def _mark_code_failures(problems: list[ProblemView], local_node: NodeName) -> li
         absence = absences.get(problem.node)
         if problem is absence and problem.node in failed_sites:
             marked.append(replace(problem, is_duplicate=True))
-        elif problem.kind != CODE_FAILED.kind:
+        elif problem.kind not in kinds:
             marked.append(problem)
         elif problem.node != local_node:
             marked.append(replace(problem, stops=absence is not None and absence.stops))

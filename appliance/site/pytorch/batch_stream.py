@@ -11,6 +11,7 @@ import torch
 
 from appliance.common.errors import OperatorError
 from appliance.site.pytorch.kept_state import forked_random_state, random_state, set_random_state
+from appliance.system.study_seed import release_study_seed
 
 _END = object()
 
@@ -31,6 +32,7 @@ class BatchStream:
         self._limit = limit
         self._batches = batches
         self._loaders = loaders
+        release_study_seed()  # a trainer creates its stream before the loop
         self._seed = torch.initial_seed()
         self.passes = 0
         self.position = 0

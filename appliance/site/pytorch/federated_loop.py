@@ -22,6 +22,7 @@ from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.amended_state import AmendedState
 from appliance.site.pytorch.built_state import BuiltObjects
 from appliance.site.pytorch.evaluation import Evaluate, Evaluation, Evaluator
+from appliance.site.pytorch.first_buffers import FirstBuffers
 from appliance.site.pytorch.gradient_scalers import GradientScalers
 from appliance.site.pytorch.kept_matching import KeptNames
 from appliance.site.pytorch.kept_state import KeptObjects, KeptStateStore
@@ -40,6 +41,7 @@ from appliance.site.pytorch.step_watch import StepWatch
 from appliance.site.work import Work
 from appliance.site.yielding import FinalWork, declare_restartable, find_final_order, yielded_path
 from appliance.system.files import remove
+from appliance.system.study_seed import release_study_seed
 
 PROGRESS_INTERVAL_S = 0.25
 """A loop over steps reports to the node at most this often."""
@@ -83,6 +85,7 @@ class FederatedLoop:
         trainer_state: Mapping[str, Any] | None = None,
     ) -> None:
         """``trainer_state`` has further objects to keep, by name. Raises OperatorError."""
+        release_study_seed()
         self._module = ScriptModule(model, arguments.local, arguments.shared)
         self._schedule = schedule
         self._notices = notices
@@ -139,6 +142,7 @@ class FederatedLoop:
         """The saved round whose state the kept objects have; None if they have another."""
         self._submitted_round: int | None = None
         """The latest round that this process has trained to its end."""
+        self._first_buffers = FirstBuffers()
         self._own_buffers = self._module.copy_statistics()
         """The buffers as the script built them, until a round has shown which of them training changes."""
         self._has_trained = False
@@ -307,6 +311,7 @@ class FederatedLoop:
             round_ = Round.of_work(work)
             self._notices.follow_revision(round_.revision.key)
             self._await_data_check(round_)
+            self._first_buffers.prepare(work, round_, membership.state_directory(round_, self._ranks))
             compare_scripts(self._script, round_.script or self._script, self._notices)
             if self._script.local and work.study["initial"]:
                 self._notices.add(
@@ -408,6 +413,7 @@ class FederatedLoop:
         if not round_.trains:
             return
 
+        self._first_buffers.save(store.directory)
         latest = max(saved, default=0)
         self._schedule.continue_after(round_, latest, is_amended=False)
         if not store.is_own(latest):
@@ -561,10 +567,7 @@ class FederatedLoop:
             return True
         self._report_guessed_positions(round_)
         self._state_checks.require_undone_buffers_trained()
-        if self._own_buffers and self._work is not None:
-            trained = self._module.copy_statistics()
-            report_replaced_buffers(self._own_buffers, self._work.state_dict(), trained, self._notices)
-        self._own_buffers = {}
+        self._report_replaced_buffers()
 
         # Saved first, because the node does not ask again for a round whose update it has.
         store.save(round_.number)
@@ -576,6 +579,15 @@ class FederatedLoop:
             raise
         self._state_round = round_.number
         return False
+
+    def _report_replaced_buffers(self) -> None:
+        """Name what ``initial`` has replaced, or the first average after a difference has escaped the check digits."""
+        if self._first_buffers.are_in_use:
+            return
+        if self._own_buffers and self._work is not None:
+            trained = self._module.copy_statistics()
+            report_replaced_buffers(self._own_buffers, self._work.state_dict(), trained, self._notices)
+        self._own_buffers = {}
 
     def _fail_without_step(self, store: KeptStateStore, round_: Round, failure: OperatorError) -> None:
         """Leave this round. The node may ask for it again, or for the next one."""

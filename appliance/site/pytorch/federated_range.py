@@ -56,8 +56,8 @@ def federate(
 
     Args:
         model: The network to train. The global weights are loaded into it in place. All members get the initial
-            weights and buffers of the site that starts the study, except those in ``local``. Pass several networks in
-            one ``nn.ModuleDict``.
+            parameters of the site that starts the study, and the buffers must begin equal at all sites, except for
+            those in ``local``. Pass several networks in one ``nn.ModuleDict``.
         evaluate: Returns the metrics of ``model`` on this site's validation set, such as ``{"loss": 0.4}``. It takes no
             arguments, and is called for each global model, in evaluation mode. Without it, the study has no metrics.
             To get a classifier's pooled AUROC, return ``logits`` and ``targets`` with a row for each sample.

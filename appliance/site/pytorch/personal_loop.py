@@ -61,6 +61,8 @@ class PersonalLoop(FederatedLoop):
 
         with advances:
             store = self._open_store(membership, start.round)
+            if self._work is not None:
+                self._first_buffers.prepare(self._work, start.round, store.directory)
             saved_round = max(self._ranks.intersect(store.rounds()), default=None)
             if saved_round is None:
                 raise OperatorError(f"the personal epochs can't begin, because {store.directory} has lost its state")

@@ -43,5 +43,6 @@ def report_replaced_buffers(
         notices.add(
             "replaced-buffers",
             f"the global model has replaced this site's values of the buffers {format_names(names)}, which "
-            f'training does not change. If one comes from a site\'s data, keep it there with local=["{names[0]}"]',
+            "training does not change. If one comes from the data, compute it with federated_sum, or keep it at each "
+            f'site with local=["{names[0]}"]',
         )

@@ -6,6 +6,7 @@ python -m appliance.trainer.programs.bootstrap SCRIPT|MODULE [ARGUMENT...]
 import builtins
 import json
 import os
+import random
 import runpy
 import sys
 import threading
@@ -173,7 +174,9 @@ def _run_module(name: str) -> None:
 
 def main() -> None:
     if os.getpgrp() == os.getpid():  # the first process of a program
+        state = random.getstate()  # a fork would replace the study's seed
         fork_under_subreaper()
+        random.setstate(state)
     else:
         exit_with_parent(os.getppid())
 

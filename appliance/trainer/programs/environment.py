@@ -19,6 +19,7 @@ from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import KEPT_STATE_VARIABLE, OWN_MODEL_VARIABLE
 from appliance.site.yielding import RESTARTABLE_VARIABLE
 from appliance.system.files import state_errors
+from appliance.system.study_seed import SEED_VARIABLE
 from appliance.task_types.registry import task_type
 from appliance.trainer.confinement.working_directory import enter_substitute, find_closed_entries
 from appliance.trainer.programs import bootstrap
@@ -29,7 +30,15 @@ if TYPE_CHECKING:
 
 OFFLINE_DEFAULTS = {"HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
 """With these, libraries use their caches at once, instead of waiting for the network."""
-_UNINHERITED_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
+_UNINHERITED_VARIABLES = (
+    "NOTIFY_SOCKET",
+    "WATCHDOG_USEC",
+    "WATCHDOG_PID",
+    "PYTHONPATH",
+    "P2PFL_CONFIG",
+    "P2PFL_DATA",
+    SEED_VARIABLE,
+)
 _REPLACED_VARIABLE = "P2PFL_REPLACED"
 """Holds the values that a task's variables have replaced, so that ``inherited_environment`` can undo them."""
 

@@ -36,6 +36,7 @@ from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
 from appliance.trainer.programs.script_channel import ScriptChannel
+from appliance.trainer.programs.script_seed import seed_variables
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.stacks import dump_stacks
 from appliance.trainer.programs.write_log import find_writable_files
@@ -159,6 +160,7 @@ class Program:
             site = without_paths(site)
 
         environment = program_environment(self.study, site, self._code, self.scratch, socket)
+        environment.update(seed_variables(self.study, self._bundle))
         environment.update(self.variables)
         links = site.data.links or {}
         with state_errors("create the dataset's links in", self._code):

@@ -42,4 +42,8 @@ if __name__ == "sitecustomize":
             from appliance.trainer.programs import write_log
 
             write_log.install_hooks(os.environ[WRITE_LOG_VARIABLE])
+        if os.environ.get("P2PFL_SEED"):
+            from appliance.system.study_seed import apply_study_seed
+
+            apply_study_seed()
     _run_hidden_module()

@@ -40,18 +40,18 @@ def report(initial, changes=None, base=None):
 
 
 @pytest.mark.slow
-def test_check_names_custom_parameters_and_unchanged_buffers_but_no_standard_layer(tmp_path, monkeypatch):
+def test_check_names_custom_parameters_but_no_standard_layer_and_no_compared_buffer(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     config = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(23)))[0]
     Path("train.py").write_text(SCRIPT)
-    assert "initial weights and buffers" in invoke(config, "study", "new", "mine", "train.py").stdout
+    assert "initial weights" in invoke(config, "study", "new", "mine", "train.py").stdout
 
     checked = invoke(config, "check", "mine.toml")
 
     assert checked.exit_code == 0, checked.output
     text = " ".join(checked.stdout.split())
-    assert "including centres Warning" in text
-    assert "unchanged: codes, scale. " in text
+    assert text.endswith("including centres")
+    assert "scale" not in text
 
 
 def test_trained_and_unused_batch_norm_give_no_warning():

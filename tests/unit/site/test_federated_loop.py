@@ -242,13 +242,9 @@ def join_with(study, first, model, keep=()):
     return federate(model, lambda: {"loss": 1}, keep=keep, **SAMPLES, **study.arguments)
 
 
-def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(tmp_path, caplog, notices):
+def test_loss_keeps_its_buffers_at_the_site(tmp_path, notices):
     def build(value):
-        model = nn.ModuleDict({"norm": nn.BatchNorm1d(2), "loss": nn.CrossEntropyLoss(torch.full((2,), value))})
-        model.norm.running_mean.fill_(value)
-        model.register_buffer("mean", torch.tensor(value))
-        model.register_buffer("common", torch.tensor(0.1, dtype=torch.float64))
-        return model
+        return nn.ModuleDict({"norm": nn.BatchNorm1d(2), "loss": nn.CrossEntropyLoss(torch.full((2,), value))})
 
     model = build(2.0)
     with OneSiteStudy(tmp_path, [1, 2]).running() as study:
@@ -257,10 +253,7 @@ def test_loss_keeps_its_buffers_and_another_replaced_constant_gets_one_warning(t
 
     assert model.loss.weight.tolist() == [2, 2]
     assert not any(b"loss.weight" in content for content in study.models.values())
-    assert notices == {"replaced-buffers"}
-    (warning,) = caplog.messages
-    assert 'local=["mean"]' in warning
-    assert "common" not in warning
+    assert not notices
 
 
 def test_kept_copies_of_the_model_begin_with_the_global_model(tmp_path):
