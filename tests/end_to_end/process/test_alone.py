@@ -48,6 +48,19 @@ for epoch in federate(model, evaluate, train_samples=200, val_samples=100, keep=
         while (folder / f"hold-{site}-{epoch}").exists():
             time.sleep(0.01)
 """
+LOCAL_SCRIPT = """
+import os, torch
+from p2pfl_node import federate
+
+assert not os.path.basename(os.getcwd()).startswith("base-") or not os.getcwd().endswith(".alone")
+model = torch.nn.Linear(1, 1)
+torch.nn.init.zeros_(model.weight)
+torch.nn.init.zeros_(model.bias)
+evaluate = lambda: {"loss": 100 - model(torch.ones(1)).item()}
+for _ in federate(model, evaluate, train_samples=50, val_samples=50, local=["bias"]):
+    model.weight.data += 1
+    model.bias.data += 1
+"""
 SITES = ("node0", "node1", "node2")
 
 
@@ -66,10 +79,10 @@ def cluster(tmp_path):
         yield cluster
 
 
-def start(cluster, name, *options):
+def start(cluster, name, *options, head=""):
     cluster.run("study", "new", name, "code/train.py", "--all-sites", *options, "--", cluster.work_dir)
     path = cluster.work_dir / f"{name}.toml"
-    path.write_text(re.sub(r"(?m)^interval_s = .*", "interval_s = 0.0", path.read_text()))
+    path.write_text(head + re.sub(r"(?m)^interval_s = .*", "interval_s = 0.0", path.read_text()))
     cluster.run("study", "start", path)
 
 
@@ -77,8 +90,9 @@ def epochs(cluster, site):
     return [int(line.split()[0]) for line in (cluster.work_dir / f"epochs-{site}").read_text().splitlines()]
 
 
-def states(cluster, node):
-    return [site.state for site in cluster[node].api.summary("gain").gains.sites]
+def states(cluster, node, study="gain"):
+    gains = cluster[node].api.summary(study).gains
+    return gains and [site.state for site in gains.sites]
 
 
 def test_table_equals_the_simulation_after_a_yield_a_killed_trainer_and_a_node_that_was_down(cluster):
@@ -121,3 +135,20 @@ def test_table_equals_the_simulation_after_a_yield_a_killed_trainer_and_a_node_t
         for metric in ("accuracy", "auroc", "loss"):
             assert float(rows[site["name"], "alone", metric]["value"]) == site["alone"][metric]
             assert float(rows[site["name"], "global", metric]["value"]) == pytest.approx(site["global"][metric], 0.02)
+
+
+def test_single_site_begins_with_the_initial_model_and_shows_local_layers_and_a_failure(tmp_path):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code" / "train.py").write_text(LOCAL_SCRIPT)
+    with contextlib.closing(BundleCluster(tmp_path, 1, accept_code=True)) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        start(cluster, "base", "--alone", "--rounds", 1)
+        until(lambda: states(cluster, "node0", "base") == ["failed"], "it has given up", within_s=400)
+
+        start(cluster, "gain", "--alone", "--rounds", 12, head='initial = "study:base"\n')
+        until(lambda: states(cluster, "node0") == ["done"], "it is done", within_s=400)
+        [site] = cluster["node0"].api.summary("gain").gains.sites
+
+    losses = {model: estimates["loss"].value for model, estimates in site.estimates.items()}
+    assert losses == {"alone": 100 - 13 - 12, "personalized": 100 - 13 - 12}
