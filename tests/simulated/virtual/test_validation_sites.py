@@ -12,7 +12,8 @@ from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import require_approval, set_approval, start, toy_study
 from tests.simulated.virtual.test_studies import lineage, wait_until_finished
-from tests.simulated.virtual.test_study_rounds import ONE_ROUND, TABULAR_TOY, record_orders
+from tests.simulated.virtual.test_study_rounds import ONE_ROUND, TABULAR_TOY
+from tests.simulated.virtual.threads import virtual_sleep
 
 TRAINERS = "node0", "node1", "node2"
 
@@ -36,8 +37,14 @@ def digests(cluster, study):
 async def test_validation_site_changes_metrics_but_not_models(tmp_path, site_metrics):
     async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
         await wait_until_finished(cluster, "toy")
-        orders = record_orders(cluster, "node3")
-        cluster.observer.training_s = lambda *_: 5.0
+        orders = []
+
+        def record_slowly(order, result):
+            orders.append(order)
+            virtual_sleep(3.0)
+            return result
+
+        cluster["node3"]._services.trainer.change_result = record_slowly
         await start(cluster, "node0", make_study("with", "node3", site_metrics=site_metrics))
         await cluster.until(lambda: cluster["node0"].status().nodes["node3"].text.startswith("is evaluating"))
         assert not cluster["node0"].status().problems
