@@ -31,6 +31,7 @@ class Network(nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.Dropout(), nn.Linear(8, 1))
+        self.register_buffer("scale", torch.tensor(0.5))
         self.rates = []
         self.fatal_step = None
         self.get_optimizer = None
@@ -40,7 +41,7 @@ class Network(nn.Module):
             if len(self.rates) == self.fatal_step:
                 raise KilledError
             self.rates.append(self.get_optimizer().param_groups[0]["lr"])
-        return {"loss": nn.functional.mse_loss(self.layers(inputs), labels)}
+        return {"loss": nn.functional.mse_loss(self.layers(inputs * self.scale), labels)}
 
 
 def rows():

@@ -147,6 +147,17 @@ def test_round_sends_only_weights_the_noisy_size_and_the_ledgers_epsilon(new_stu
     assert not are_close(study.final, safetensors.torch.load(study.models[0]))
 
 
+def test_pretrained_statistics_reach_the_model_only_with_the_first_round(new_study):
+    study = new_study([1, 2])
+    script = Script()
+    script.model[1].running_var.fill_(3)
+
+    script.run(study)
+
+    assert not safetensors.torch.load(study.models[0])["1.running_var"].any()
+    assert study.final["1.running_var"].tolist() == [3] * 4
+
+
 @pytest.mark.parametrize("noise", [0.0, 1.0])
 def test_noise_neither_follows_the_scripts_seed_nor_advances_its_generator(new_study, ledger, noise):
     ledger.noise = noise
