@@ -34,10 +34,11 @@ for name in rates:
         print(f"{name}, version {model['version']}: accuracy {model['accuracy']:.1%}", flush=True)
 
 # %% Compare them. In a notebook, pandas.DataFrame(results) shows a table.
-results = [row for row in node.studies() if row["study"] in rates]
+results = node.compare(*rates)
+best = results[0]
+print(best["note"])  # whether the validation rows can tell the studies apart
 for row in results:
-    print(f"{row['study']}: version {row['best']} is the best, accuracy {row['accuracy']:.3f}, loss {row['loss']:.3f}")
-best = max(results, key=lambda row: row["accuracy"])
+    print(f"{row['study']}: version {row['best']} is the best, accuracy {row['value']:.3f}")
 
 # %% See how the better model does at each site
 for row in node.site_results(best["study"], best["best"]):

@@ -20,7 +20,9 @@ from appliance.common.wrapping import wrap
 from appliance.jobs.simulation.kept_results import KeptResults
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.node.api.curves import encode_curves
+from appliance.sdk.methods.builder import describe_simulated_methods
 from appliance.system.files import state_errors, write_atomically
+from appliance.task_types.registry import task_type
 
 ARCHIVE_FILE = ".sites.zip"
 """Carries the working directories out of the job, which may run in the trainer's sandbox."""
@@ -60,6 +62,8 @@ def write_directory(directory: Path, kept: KeptResults, results: bytes, site_nam
     if report := _render_report(kept, site_names):
         write_atomically(directory / REPORT_FILE, report, mode=0o644, overwrite=False)
         notes.append(f"{REPORT_FILE} describes the best model")
+        if task_type(kept.details.study.task).script_arguments:
+            notes[-1] += ", and has the script's arguments, which may hold paths"
     else:
         notes.append("there is no report, because the sites have shared no metrics")
     click.echo("\n" + wrap(escape_unprintable(f"In {directory}, {'; '.join(notes)}."), width=80))
@@ -89,6 +93,7 @@ def _render_report(kept: KeptResults, site_names: Mapping[str, str]) -> bytes:
     result = ModelResult(
         details=kept.details,
         summary=kept.summary,
+        methods=describe_simulated_methods(kept.details),
         best=best,
         curves=msgspec.json.decode(encode_curves(kept.lineage)),
         other_versions=frozenset(),

@@ -31,6 +31,8 @@ from appliance.sdk import approval, proposals
 from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
 from appliance.sdk.commands import pipe_command, run_command, run_script_command
+from appliance.sdk.compare.builder import build_comparison, select_studies
+from appliance.sdk.compare.rows import comparison_rows
 from appliance.sdk.compared_results import fetch_compared_result
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
@@ -226,7 +228,7 @@ class Node:
     def studies(self) -> list[Row]:
         """Return one row per study, with its state, its progress, its ``best`` version and that model's pooled metrics.
 
-        To choose a study, use ``compared.loss`` and the other ``compared`` columns. With ``site_metrics``, they omit
+        To choose a study, use ``compare``, or columns such as ``compared.loss``. With ``site_metrics``, they omit
         the external sites, which must not influence your choice, or cover just those sites if the study only evaluates.
         ``compared_sites`` names the group. Unless it is ``all``, the AUROC is a mean over its sites.
         """
@@ -238,6 +240,21 @@ class Node:
             row = study_row(details, notes.get(details.view.name, ""))
             rows.append(row | _compared_columns(row, fetch_compared_result(self._api, details.view)))
         return rows
+
+    def compare(self, *studies: str, metric: str | None = None) -> list[Row]:
+        """Return one row per study, ranked by a metric. A single name stands for that study and its variants.
+
+        A row has the metric's ``value``, its 95 % interval from ``lower`` to ``upper``, and a column ``setting.NAME``
+        for each argument or setting that differs. ``has_best_value`` marks the best rows with the same ``target`` and
+        ``validation_set``. ``is_clear_winner`` is true only if the intervals support that, and ``note`` says why.
+        See docs/reference/metrics.md#comparing-studies.
+
+        Args:
+            studies: The names of the studies.
+            metric: The default is the metric that the first study monitors.
+        """
+        selected = select_studies(studies, self._api.studies(archived=True, proposed=True))
+        return comparison_rows(build_comparison(selected, self._api.summary), metric)
 
     def datasets(self) -> list[dict[str, Any]]:
         """Return one row for each column that a site has published, with its ``type`` and frequent ``values``.
@@ -631,7 +648,10 @@ class Node:
         return decode_weights(model)
 
     def report(self, study: str, out: Path | str) -> Path:
-        """Write a study's report, tables and plots to the directory ``out``, and return that directory."""
+        """Write a study's report, tables and plots to the directory ``out``, and return that directory.
+
+        The report has a script's arguments, which may hold paths.
+        """
         run_command(self._file, "study result", [study], {"out": out})
         return Path(out)
 

@@ -1,9 +1,10 @@
 """Draws survival curves and forest plots with matplotlib, an optional dependency."""
 
+import functools
 import io
 import textwrap
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from matplotlib import rc_context
@@ -14,7 +15,7 @@ from appliance.analysis.display.charts import Forest, Survival, Term
 from appliance.analysis.display.tables import DisplayTable
 from appliance.common.text_sanitizing import escape_unprintable
 
-_COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 """The colour-blind-safe palette of Okabe and Ito."""
 _DASHES = ("-", "--", "-.", ":")
 _WIDTH = 5.5  # inches
@@ -40,21 +41,15 @@ _UNDATED: dict[str, Any] = {".pdf": {"CreationDate": None}, ".svg": {"Date": Non
 
 def render(shown: DisplayTable, suffixes: Iterable[str]) -> tuple[dict[str, bytes], bool]:
     """Return a table's plot by file suffix, and whether the font had all characters of the plot."""
+    return render_figure(functools.partial(_draw_table, shown=shown), suffixes)
+
+
+def render_figure(draw: Callable[[Figure], None], suffixes: Iterable[str]) -> tuple[dict[str, bytes], bool]:
+    """Like ``render``, for any drawing. An SVG file has its styles in itself, and its texts as text."""
     files = {}
     with rc_context(_STYLE), warnings.catch_warnings(record=True, action="always") as caught:
         figure = Figure()  # pyplot would keep global state
-        if shown.survival:
-            _draw_survival(figure, shown.survival)
-        elif shown.forest:
-            _draw_forest(figure, shown.forest)
-
-        if shown.plot_title is None:
-            lines = [shown.title, shown.facts, shown.caption]
-        else:
-            lines = [shown.plot_title]
-        title = "\n".join(_label(line, width=70) for line in lines if line)
-        padding = 8 if shown.survival else 24
-        figure.axes[0].set_title(title, loc="left", fontsize=9, pad=padding)
+        draw(figure)
 
         for suffix in suffixes:
             content = io.BytesIO()
@@ -65,14 +60,29 @@ def render(shown: DisplayTable, suffixes: Iterable[str]) -> tuple[dict[str, byte
     return files, not lacks_glyphs
 
 
-def _label(text: str, width: int = _LABEL_WIDTH) -> str:
+def _draw_table(figure: Figure, shown: DisplayTable) -> None:
+    if shown.survival:
+        _draw_survival(figure, shown.survival)
+    elif shown.forest:
+        _draw_forest(figure, shown.forest)
+
+    if shown.plot_title is None:
+        lines = [shown.title, shown.facts, shown.caption]
+    else:
+        lines = [shown.plot_title]
+    title = "\n".join(format_label(line, width=70) for line in lines if line)
+    padding = 8 if shown.survival else 24
+    figure.axes[0].set_title(title, loc="left", fontsize=9, pad=padding)
+
+
+def format_label(text: str, width: int = _LABEL_WIDTH) -> str:
     return textwrap.fill(escape_unprintable(text), width, max_lines=_MAX_LABEL_LINES, placeholder="...")
 
 
 def _draw_survival(figure: Figure, chart: Survival) -> None:
     figure.set_size_inches(_WIDTH, 3.2)
     axes = figure.add_axes((0, 0, 1, 1), xlim=(0, chart.end), ylim=(0, 1.02), ylabel="Survival probability")
-    axes.set_xlabel(_label(chart.time, width=70))
+    axes.set_xlabel(format_label(chart.time, width=70))
     axes.set_xticks([time for time, _ in chart.ticks], [label for _, label in chart.ticks])
 
     def below(text: str, time: float, line: float, shift: float = 0, **style: Any) -> None:
@@ -89,8 +99,8 @@ def _draw_survival(figure: Figure, chart: Survival) -> None:
     handles = []
     labels = []
     for index, curve in enumerate(chart.curves):
-        colour = _COLOURS[index % len(_COLOURS)]
-        label = _label(curve.group)
+        colour = COLOURS[index % len(COLOURS)]
+        label = format_label(curve.group)
         if curve.points:
             times, survival, lower, upper = zip(*curve.points, strict=True)
             axes.fill_between(times, lower, upper, step=step, color=colour, alpha=0.18, linewidth=0)
@@ -100,7 +110,7 @@ def _draw_survival(figure: Figure, chart: Survival) -> None:
 
         below(label, time=0, line=line + 1, shift=-24, ha="right", color=colour)
         for (time, _), count in zip(chart.ticks, curve.at_risk, strict=True):
-            below(_label(count), time=time, line=line + 1, ha="center")
+            below(format_label(count), time=time, line=line + 1, ha="center")
         line += 1 + label.count("\n")
     below(chart.note, time=0, line=line + 1.3, shift=-24, fontsize=7)
 
@@ -126,7 +136,7 @@ def _legend_fits_inside(chart: Survival, labels: list[str]) -> bool:
 
 
 def _draw_forest(figure: Figure, forest: Forest) -> None:
-    labels = [_label(term.name) for term in forest.terms]
+    labels = [format_label(term.name) for term in forest.terms]
     extra_lines = max(label.count("\n") for label in labels)
     row_height = _LINE_HEIGHT * (1.6 + 0.8 * extra_lines)
     figure.set_size_inches(0.65 * _WIDTH, row_height * (len(labels) + 0.2))
@@ -134,7 +144,7 @@ def _draw_forest(figure: Figure, forest: Forest) -> None:
     axes = figure.add_axes((0, 0, 1, 1), xlim=(forest.low, forest.high), ylim=(len(labels) - 0.4, -0.6))
     axis_title = forest.measure.capitalize()
     if forest.subject:
-        axis_title += f" of {_label(forest.subject, width=200)}"
+        axis_title += f" of {format_label(forest.subject, width=200)}"
     if forest.is_log:
         axis_title += " (log scale)"
     axes.set_xlabel(axis_title)
@@ -162,7 +172,7 @@ def _draw_forest(figure: Figure, forest: Forest) -> None:
         axes.annotate(text, (1, row), (text_offset, rise), va="center", **style)
         axes.annotate(p, (1, row), (p_offset, rise), va="center", ha="right", **style)
 
-    note = "\n".join(_label(line, width=100) for line in forest.note.splitlines())
+    note = "\n".join(format_label(line, width=100) for line in forest.note.splitlines())
     axes.annotate(note, (0, 0), (0, -36), xycoords="axes fraction", textcoords="offset points", va="top", fontsize=7)
     count_heading = "Rows" if longest_count else ""
     beside(row=-0.6, count=count_heading, text=heading, p="p", rise=7, weight="bold")
@@ -183,10 +193,10 @@ def _draw_estimate(axes: Axes, forest: Forest, term: Term, row: int) -> None:
         corners = [term.lower, term.estimate, term.upper, term.estimate]
         axes.fill(corners, [row, row - 0.3, row, row + 0.3], color="black", linewidth=0.5)
     else:
-        axes.plot([term.lower, term.upper], [row, row], color=_COLOURS[0], linewidth=1.3)
-        axes.plot(term.estimate, row, "s", color=_COLOURS[0], markersize=4)
+        axes.plot([term.lower, term.upper], [row, row], color=COLOURS[0], linewidth=1.3)
+        axes.plot(term.estimate, row, "s", color=COLOURS[0], markersize=4)
 
     if term.lower < forest.low:
-        axes.plot(forest.low, row, "<", color=_COLOURS[0], markersize=5, clip_on=False)
+        axes.plot(forest.low, row, "<", color=COLOURS[0], markersize=5, clip_on=False)
     if term.upper > forest.high:
-        axes.plot(forest.high, row, ">", color=_COLOURS[0], markersize=5, clip_on=False)
+        axes.plot(forest.high, row, ">", color=COLOURS[0], markersize=5, clip_on=False)

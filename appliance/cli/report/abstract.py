@@ -3,12 +3,15 @@
 from collections.abc import Iterator, Sequence
 
 from appliance.cli.shared.summary_output import format_training_rows
+from appliance.sdk.compare.differences import shorten
+from appliance.sdk.methods.revisions import describe_script
 from appliance.sdk.views.methods import Fact, Methods
 from appliance.sdk.views.studies import StudyDetails
 from appliance.sdk.views.summary import ResultSummary
 
 _MAX_NAMES = 30
 """A longer list of predictors or classes could push the performance off the page."""
+_MAX_SCRIPT_LENGTH = 400
 
 
 def abstract_facts(details: StudyDetails, methods: Methods, summary: ResultSummary) -> Iterator[Fact]:
@@ -18,7 +21,10 @@ def abstract_facts(details: StudyDetails, methods: Methods, summary: ResultSumma
         yield "Outcome", outcome
     if len(details.classes) > 2:
         yield "Classes", _list_names(details.classes)
-    yield "Model", dict(methods.model)["Type"]
+    if script := describe_script(details.study):
+        yield "Script", shorten(script, _MAX_SCRIPT_LENGTH)
+    else:
+        yield "Model", dict(methods.model)["Type"]
 
     names = [predictor.name for predictor in methods.predictors]
     if predictors := _list_names(names) or cohort.get("Predictors"):

@@ -1,4 +1,4 @@
-"""Writes the result of a model to a directory: its tables as CSV, its summary as JSON, and its report."""
+"""Writes the result of a model to a directory: its tables as CSV, its summary as JSON, its plots and its report."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -8,10 +8,11 @@ import msgspec
 from msgspec import UNSET
 
 from appliance.cli.report.html_file import REPORT_FILE, render_report
+from appliance.cli.report.model_plots import PLOT_FILES, render_plots
 from appliance.cli.report.model_result import ModelResult
 from appliance.cli.report.snapshot import model_snapshot
 from appliance.cli.shared.result_files import JSON_FILE, render_csv, render_json, write_files
-from appliance.sdk.methods.builder import describe_methods
+from appliance.common.absence_reasons import format_names
 from appliance.sdk.summary_tables import Cell, Table, summary_tables
 from appliance.sdk.views.methods import Methods, Predictor
 
@@ -25,6 +26,10 @@ _OPTIONAL_TABLES = (
     "classes",
     "importance",
 )
+_ARGUMENTS_NOTE = (
+    f"Arguments and settings appear in {REPORT_FILE} and methods.csv as they were given, and may hold paths. Read "
+    "them before you publish."
+)
 
 
 def write_model_result(result: ModelResult, directory: Path, now: datetime) -> None:
@@ -33,10 +38,18 @@ def write_model_result(result: ModelResult, directory: Path, now: datetime) -> N
     for name, table in _tables(result).items():
         contents[f"{name}.csv"] = render_csv(table).encode()
 
-    notes = [f"wrote {directory / REPORT_FILE}, with its tables beside it as CSV and JSON"]
+    written = f"wrote {directory / REPORT_FILE}, with its tables beside it as CSV and JSON"
+    plots, plot_notes = render_plots(result)
+    contents |= plots
+    if plots:
+        written += f", and with the plots {format_names(plots)}"
+    if result.methods.has_arguments:
+        written += f". {_ARGUMENTS_NOTE}"
+
+    notes = [written, *plot_notes]
     if result.lacks_importance:
         notes.append("no feature importance: this node can't read the model; write the report at another site")
-    optional_files = [f"{name}.csv" for name in _OPTIONAL_TABLES]
+    optional_files = [f"{name}.csv" for name in _OPTIONAL_TABLES] + list(PLOT_FILES)
     write_files(contents, directory, notes, optional_files)
 
 
@@ -44,7 +57,7 @@ def _tables(result: ModelResult) -> dict[str, Table]:
     """Return the tables that have rows, by name."""
     tables = summary_tables(result.summary)
 
-    methods = describe_methods(result.details)
+    methods = result.methods
     tables["methods"] = _methods_table(methods)
     if methods.predictors:
         rows = [msgspec.structs.astuple(predictor) for predictor in methods.predictors]
@@ -67,6 +80,9 @@ def _methods_table(methods: Methods) -> Table:
         "cohort": methods.cohort,
         "split": methods.split,
         "model": methods.model,
+        "chain": methods.chain,
+        "variants": methods.variants,
+        "software": methods.software,
         "privacy": methods.privacy,
         "digests": methods.digests,
     }

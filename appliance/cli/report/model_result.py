@@ -11,7 +11,9 @@ from appliance.cli.shared.options import PROGRAM
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import Version
 from appliance.sdk.client import LONG_TIMEOUT_S, NodeApi
+from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.views.importance import Importance
+from appliance.sdk.views.methods import Methods
 from appliance.sdk.views.models import EvaluationView, LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.sdk.views.summary import ResultSummary
@@ -31,6 +33,7 @@ class ModelResult:
 
     details: StudyDetails
     summary: ResultSummary
+    methods: Methods
     best: EvaluationView
     curves: list[dict[str, Any]]
     other_versions: frozenset[Version]
@@ -89,6 +92,7 @@ def fetch_model_result(api: NodeApi, name: str) -> ModelResult:
         return ModelResult(
             details=details,
             summary=summary,
+            methods=describe_methods(details, api.studies(archived=True), api.summary),
             best=best,
             curves=curves,
             other_versions=other_versions,

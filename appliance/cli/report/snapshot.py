@@ -46,7 +46,7 @@ _POINT_FIELDS = ("version", "study_round", "revision", "metrics", "margins", "ro
 _SITE_RESULT_FIELDS = ("samples", "share", "limited")
 _PARTICIPATION_FIELDS = ("rounds", "present", "text")
 _SITE_PROBLEMS = (problems.UPDATE_LIMITED.kind, problems.METRICS_OUTLIER.kind)
-_OTHER_VERSIONS_NOTE = (
+OTHER_VERSIONS_NOTE = (
     "The learning curves omit the versions that were evaluated on other rows than the best model, as when a site was "
     "absent, or had not been added yet."
 )
@@ -64,7 +64,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     if details.view.never_trained_warning:
         warnings.append(details.view.never_trained_warning)
 
-    methods = describe_methods(details)
+    methods = result.methods
     settings = {
         "description": study.description,
         "initial": study.initial is not None,
@@ -79,13 +79,13 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
         "summary": result.summary,
         "abstract": list(abstract_facts(details, methods, result.summary)),
         "methods": methods,
-        "curves": _curves(result),
-        "curves_note": _OTHER_VERSIONS_NOTE if result.other_versions else None,
+        "curves": published_curves(result),
+        "curves_note": OTHER_VERSIONS_NOTE if result.other_versions else None,
         "importance": result.importance,
     }
 
 
-def _curves(result: ModelResult) -> list[dict[str, Any]]:
+def published_curves(result: ModelResult) -> list[dict[str, Any]]:
     """Return the points of the learning curves. Metrics with and without a site would reveal that site's counts."""
     if result.withholds_total:
         return []

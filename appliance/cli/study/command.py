@@ -11,12 +11,13 @@ from rich.text import Text
 from appliance.cli.shared.bundles import find_local_bundle, naming_draft
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.key_notices import print_key_notices
-from appliance.cli.shared.options import config_option, with_config
+from appliance.cli.shared.options import PROGRAM, config_option, config_words, with_config
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.study.amend import amend
 from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
+from appliance.cli.study.compare import compare
 from appliance.cli.study.files import files, print_remaining_files
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
@@ -34,6 +35,7 @@ from appliance.cli.study.wait import (
 )
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.common.shell import format_command
 from appliance.common.wrapping import format_warning, wrap
 from appliance.common.zero_copy import Buffer
 from appliance.config.config import Config, load
@@ -48,7 +50,6 @@ from appliance.node.status.formatting import (
     metric_display_name,
     with_privacy,
 )
-from appliance.node.summary.estimates import metric_key
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import LOSS, MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
@@ -57,11 +58,16 @@ from appliance.protocol.study import Study
 from appliance.readiness.start import find_origin
 from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
+from appliance.sdk.compare.differences import describe_differences, find_differences, shorten
+from appliance.sdk.compare.variants import find_families
 from appliance.sdk.compared_results import fetch_compared_result
-from appliance.sdk.comparisons import compare_studies
-from appliance.sdk.views.studies import StudyView
+from appliance.sdk.comparisons import summarize_validation_sets
+from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.sdk.views.summary import metric_key
 from appliance.study_setup.initial_schema import missing_schema_warning
 from appliance.study_setup.study_file import load_study, read_initial_model
+
+_MAX_VARIANT_LENGTH = 60
 
 name_argument = click.argument("name")
 checked_name_argument = click.argument("name", metavar="NAME", required=False)
@@ -70,13 +76,31 @@ checked_name_argument = click.argument("name", metavar="NAME", required=False)
 
 @click.group(
     cls=Group,
-    commands=[amend, approve, code, files, metrics, new, prepare, prune, refuse, result, show, traceback_command, wait],
+    commands=[
+        amend,
+        approve,
+        code,
+        compare,
+        files,
+        metrics,
+        new,
+        prepare,
+        prune,
+        refuse,
+        result,
+        show,
+        traceback_command,
+        wait,
+    ],
     short_help="Start, approve, inspect and control studies.",
     sections=[
         Section(title="Write and start a study (analysts)", names=["new", "propose", "start", "amend"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
         Section(title="Install what a study needs (administrators)", names=["prepare", "prune"]),
-        Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics", "traceback"]),
+        Section(
+            title="Follow a study, and get its result",
+            names=["list", "wait", "result", "compare", "metrics", "traceback"],
+        ),
         Section(title="Interrupt or remove a study", names=["pause", "resume", "end-wait", "stop", "delete", "files"]),
     ],
 )
@@ -225,15 +249,22 @@ def list_(file: Path, *, as_json: bool) -> None:
         click.echo("no studies yet; start one with p2pfl-node study start FILE")
         return
 
+    families = find_families(studies)
+    differences = _describe_variants(families)
     listing = table("study", "best", "metric", "state", right=("best",))
+    if differences:
+        listing.add_column("variant", overflow="fold")
     for view in views:
         best = "-" if view.best is None else str(view.best.version)
         parts = (_describe_state(view), view.approvals, describe_absent_sites(view))
         state = "; ".join(part for part in parts if part)
-        listing.add_row(view.name, best, Text(_format_compared_metric(api, view)), Text(state))
+        cells = [view.name, best, _format_compared_metric(api, view), state]
+        if differences:
+            cells.append(differences.get(view.name, ""))
+        listing.add_row(*map(Text, cells))
     console().print(listing)
 
-    notes = list(compare_studies(studies).values())
+    notes = summarize_validation_sets(studies)
     for view in views:
         notes += [problem.what for problem in view.problems if problem.node]
     for note in notes:
@@ -241,6 +272,29 @@ def list_(file: Path, *, as_json: bool) -> None:
 
     # Outside the table, whose cells wrap, so that the commands can be copied.
     _print_commands(views)
+    _print_compare_command(families)
+
+
+def _print_compare_command(families: list[list[StudyDetails]]) -> None:
+    """Print the command that ranks the latest variants of which several have a result."""
+    for family in reversed(families):
+        evaluated = [details.view.name for details in family if details.view.best is not None]
+        if len(evaluated) > 1:
+            command = format_command([PROGRAM, "study", "compare", evaluated[-1], *config_words()])
+            click.echo(f"\nto rank the variants: {command}")
+            return
+
+
+def _describe_variants(families: list[list[StudyDetails]]) -> dict[str, str]:
+    """Return the arguments and settings in which each study differs from its variants, by its name."""
+    texts = {}
+    for family in families:
+        settings = {details.view.name: details.study for details in family}
+        differences = find_differences(settings)
+        for name in settings:
+            if text := describe_differences(differences, name):
+                texts[name] = shorten(text, _MAX_VARIANT_LENGTH)
+    return texts
 
 
 def _describe_state(view: StudyView) -> str:

@@ -39,15 +39,17 @@ from appliance.sdk.views.studies import StudyDetails
     "folder",
     metavar="FOLDER",
     type=click.Path(path_type=Path),
-    help="Write report.html and the CSV files to this directory.",
+    help="Write report.html, the CSV files and the plots to this directory.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies/NAME/summary, or of its /result.")
 def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None:
     """Print the performance of a study's best model, or the tables of a finished analysis.
 
     --out writes each table as CSV, result.json, and report.html: the study's page as one file, which
-    opens and prints without a node. An analysis also gets its tables as printed, and with matplotlib its survival
-    curves and forest plots as PDF, SVG and PNG. With --out, a model's figures are not printed.
+    opens and prints without a node. The report and methods.csv have a script's arguments, which may hold paths.
+    With matplotlib, a model gets its learning curves, ROC curve and calibration as SVG, and an analysis its survival
+    curves and forest plots as PDF, SVG and PNG. An analysis also gets its tables as printed. With --out, a model's
+    figures are not printed.
 
     The exit status is 1 if no model has been evaluated, or if the analysis or one of its tables has failed.
     """

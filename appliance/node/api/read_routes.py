@@ -21,10 +21,12 @@ from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.public_status import public_status
 from appliance.node.api.results import encode_result
 from appliance.node.api.study_review import encode_review
+from appliance.sdk.compare.builder import build_comparison
 from appliance.sdk.methods.builder import describe_methods
 
 _COMPRESS_IN_THREAD_BYTES = 65_536
 _MAX_VERSION_DIGITS = 18
+_MAX_COMPARED_STUDIES = 8
 
 
 def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) -> list[web.RouteDef]:
@@ -88,12 +90,6 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
             body = await encode_importance(backend.node, request.query.get("study", ""))
             return json_response(body)
 
-    async def methods(request: web.Request) -> web.Response:
-        found = backend.node.studies_named(request.query.get("study", ""))
-        if not found:
-            return web.Response(status=404, text="name a study with ?study=NAME\n")
-        return json_response(msgspec.json.encode(describe_methods(found[0])))
-
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
 
@@ -117,7 +113,8 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
         web.get("/v1/studies/{study}/review", review),
         web.get("/v1/tables", display),
         web.get("/v1/importance", importance),
-        web.get("/v1/methods", methods),
+        web.get("/v1/methods", functools.partial(_methods_response, backend)),
+        web.get("/v1/comparison", functools.partial(_comparison_response, backend)),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),
@@ -138,6 +135,34 @@ async def _status_response(backend: BackendSlot, request: web.Request, *, is_pub
     if is_public:
         status = public_status(status)
     return json_response(msgspec.json.encode(status))
+
+
+async def _methods_response(backend: BackendSlot, request: web.Request) -> web.Response:
+    await backend.node.prepare_finished_studies()
+    node = backend.node
+    found = node.studies_named(request.query.get("study", ""))
+    if not found:
+        return web.Response(status=404, text="name a study with ?study=NAME\n")
+
+    studies = [*node.studies(), *node.archived_studies()]
+    return json_response(msgspec.json.encode(describe_methods(found[0], studies, node.summary)))
+
+
+async def _comparison_response(backend: BackendSlot, request: web.Request) -> web.Response:
+    names = dict.fromkeys(request.query.getall("study", []))
+    if len(names) > _MAX_COMPARED_STUDIES:
+        return web.Response(status=400, text=f"name at most {_MAX_COMPARED_STUDIES} studies\n")
+
+    node = backend.node
+    studies = []
+    for name in names:
+        found = node.studies_named(name)
+        if not found or not found[0].view.kind.has_model:
+            return web.Response(status=404, text="name studies that have a model, each with ?study=NAME\n")
+        studies.append(found[0])
+
+    with on_operator_error(web.HTTPConflict):
+        return json_response(msgspec.json.encode(build_comparison(studies, node.summary)))
 
 
 async def _datasets_response(backend: BackendSlot, _: web.Request) -> web.Response:

@@ -5,6 +5,7 @@ from appliance.federation.studies.amendments import missing_approvals
 from appliance.federation.studies.revisions import Amendment
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.revision_history import find_refusing_sites
+from appliance.node.status.revision_sites import find_trained_sites
 from appliance.sdk.views.amendments import AmendmentView, RevisionView
 
 
@@ -44,6 +45,7 @@ def revision_views(state: StudyState) -> list[RevisionView]:
     """Return a study's revisions, oldest first. A study that was never amended has one."""
     revisions = state.revisions
     last_rounds = [*(revision.trained_rounds for revision in revisions[1:]), state.trained_rounds]
+    trained_sites = find_trained_sites(state)
 
     views = []
     for index, revision in enumerate(revisions):
@@ -58,6 +60,7 @@ def revision_views(state: StudyState) -> list[RevisionView]:
             last_round=last_rounds[index],
             is_withdrawal=revision.is_withdrawal,
             refused_by=find_refusing_sites(state, index + 1),
+            trained_sites=trained_sites[index],
         )
         views.append(view)
     return views

@@ -1,11 +1,15 @@
 """Says which rows the sites of an evaluation have used, and which sites are external to its model."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName, start_id
-from appliance.federation.studies.ancestry import as_ancestor
-from appliance.federation.studies.state import Ancestor, Ancestry, StudyState
+from appliance.common.ids import NodeName, StudyName, start_id
+from appliance.federation.studies.ancestry import as_ancestor, find_ancestry
+from appliance.federation.studies.state import Ancestry, StudyState
+from appliance.protocol.study import STUDY_REF_PREFIX
+from appliance.sdk.views.data import DataView
 from appliance.site.work_orders import UNKNOWN_ORIGIN
 
 _SPLIT_NOTE = "Only a part of the rows was used: each site's validation split."
@@ -65,15 +69,42 @@ def _has_evaluated(state: StudyState, site: NodeName) -> bool:
     return state.approvals[site] and state.study.includes(site)
 
 
-def ancestor_sites(ancestry: Ancestry, sites_of: Callable[[Ancestor], Iterable[NodeName]]) -> list[NodeName] | None:
-    """Return the sites that took part in any of the studies; None if some studies are unknown, or there are none."""
-    if not ancestry.is_complete or not ancestry.studies:
-        return None
+def with_ancestors(data: DataView, state: StudyState, studies: Mapping[StudyName, StudyState]) -> DataView:
+    """Add the sites that took part in the studies from which the initial model descends."""
+    ancestry = find_ancestry(studies, state)
+    trained = sorted({site for ancestor in ancestry.studies for site in ancestor.trained_sites})
+    selecting = sorted({site for ancestor in ancestry.studies for site in ancestor.selecting_sites})
+    data = replace(data, known_trained_sites=trained, known_selecting_sites=selecting)
 
-    sites: set[NodeName] = set()
-    for ancestor in ancestry.studies:
-        sites.update(sites_of(ancestor))
-    return sorted(sites)
+    if not ancestry.is_complete:
+        first = _find_first_study(state, ancestry, studies)
+        return replace(data, begins_with_file=first is not None and _begins_with_file(first))
+    if ancestry.studies:
+        return replace(data, trained_sites=trained, selecting_sites=selecting)
+    return data
+
+
+def _find_first_study(
+    state: StudyState, ancestry: Ancestry, studies: Mapping[StudyName, StudyState]
+) -> StudyState | None:
+    """Return the oldest study on record in a study's chain; None if it was deleted."""
+    if not ancestry.studies:
+        return state
+
+    oldest = ancestry.studies[-1]
+    for other in studies.values():
+        if other.started_at == oldest.started_at and other.study.first_digest == oldest.digest:
+            return other
+    return None
+
+
+def _begins_with_file(state: StudyState) -> bool:
+    initial = state.study.initial
+    if initial is None or initial.startswith(STUDY_REF_PREFIX):
+        return False
+
+    records_exports = state.progress.origin is not None  # from protocol 3
+    return records_exports and not state.revisions[0].initial.source
 
 
 def training_sites_by_start(state: StudyState, ancestry: Ancestry) -> dict[str, list[NodeName]]:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from appliance.aggregation.norm_limits import has_norm_limits
 from appliance.common.errors import OperatorError
+from appliance.common.ids import Version
 from appliance.config.config import Config
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
@@ -45,6 +46,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         norm_limit=norm_limit_view(state),
         privacy_units=own_units(state),
         revisions=revision_views(state),
+        sums=state.initial.sums or None,
         amended=None if state.amendment is None else state.amendment.study,
     )
 
@@ -80,14 +82,31 @@ def norm_limit_view(state: StudyState) -> NormLimitView | None:
 
 
 def with_source(details: StudyDetails, state: StudyState, studies: Iterable[StudyState]) -> StudyDetails:
-    """Add how an evaluation's model was trained. The digest identifies its study, because a name can be used again."""
+    """Add how the initial model was trained. The digest identifies its study, because a name can be used again."""
     origin = state.progress.origin
-    if origin is None or not state.study.is_evaluation_only:
+    if origin is None or origin.version is None:
         return details
-    for source in studies:
-        if source.study.first_digest == origin.study_digest:
-            return replace(details, source_settings=source.study, norm_limit=norm_limit_view(source))
+
+    source = next((other for other in studies if other.study.first_digest == origin.study_digest), None)
+    if source is None:
+        return details
+
+    model = source.lineage.get(origin.version)
+    if model is not None and model.digest == (state.revisions[0].initial.source or state.initial.digest):
+        details = replace(details, source_round=_find_training_round(source, origin.version))
+    if state.study.is_evaluation_only:
+        details = replace(details, source_settings=source.study, norm_limit=norm_limit_view(source))
     return details
+
+
+def _find_training_round(state: StudyState, version: Version) -> int | None:
+    """Return the round that trained a version, or the model that it restored; None if the lineage has dropped that."""
+    model = state.lineage.get(version)
+    while model is not None and model.rolled_back_to is not None:
+        model = state.lineage.get(model.rolled_back_to)
+    if model is None:
+        return None
+    return next(number or 0 for each, number in state.study_rounds() if each == model.version)
 
 
 def residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:

@@ -13,10 +13,8 @@ from appliance.node.status.privacy_views import pooled_metrics
 from appliance.node.status.study_details import class_names
 from appliance.node.summary.estimates import (
     BUILTIN_LABELS,
-    CUSTOM_PREFIX,
     OBSERVED_EXPECTED,
     REGRESSION_LABELS,
-    metric_key,
 )
 from appliance.node.summary.notes import Note, summary_notes
 from appliance.node.summary.performance import Outcome, build_performance, find_outcome
@@ -29,7 +27,7 @@ from appliance.protocol.substitute_loss import is_loss_substituted
 from appliance.sdk.summary_tables import describe_averaged_labels
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.studies import StudyView
-from appliance.sdk.views.summary import Performance, ResultSummary, Role
+from appliance.sdk.views.summary import CUSTOM_PREFIX, THRESHOLD_METRICS, Performance, ResultSummary, Role, metric_key
 
 _GROUP_NAMES: dict[Role, str] = {"internal": "internal", "external": "external", "unknown": "possibly external"}
 _ALL_SITES = "all"
@@ -40,7 +38,6 @@ _MAIN_METRICS: dict[Outcome, tuple[str, ...]] = {
     "other": (),
 }
 _MIN_MAIN_METRICS = 3
-_THRESHOLD_METRICS = frozenset({"sensitivity", "specificity", "precision", "accuracy", "f1"})
 
 
 def build_summary(view: StudyView, state: StudyState, history: VoterHistory | None) -> ResultSummary:
@@ -103,7 +100,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
         sites=parts,
         participation=describe_participation(parts, view, state),
     )
-    notes = summary_notes(summary, state, suppression)
+    notes = summary_notes(summary, state, view.data, suppression)
     notes += [Note(text, "detail") for text in describe_averaged_labels(reports)]
     notes += [Note(text) for text in view.shared_notes]
     return replace(
@@ -137,7 +134,7 @@ def _pooled_performance(
     if len(distinct_roles) == 1:
         role = distinct_roles.pop()
 
-    name = role if role in ("internal", "external") else _ALL_SITES
+    name = _GROUP_NAMES.get(role, _ALL_SITES)
     metrics, margins = pooled_metrics(state, model, pooled)
     return build_performance(
         name,
@@ -210,7 +207,7 @@ def _metric_labels(results: Collection[Performance], outcome: Outcome, study: St
     preferred = [*_MAIN_METRICS[outcome], metric_key(study.rounds.watch), *custom, *BUILTIN_LABELS]
     if _lacks_threshold(outcome, study):
         leading = [*_MAIN_METRICS[outcome], metric_key(study.rounds.watch), "loss"]
-        preferred = [metric for metric in leading if metric not in _THRESHOLD_METRICS] + preferred
+        preferred = [metric for metric in leading if metric not in THRESHOLD_METRICS] + preferred
 
     labels = {}
     for metric in preferred:
@@ -234,7 +231,7 @@ def _main_metrics(labels: dict[str, str], outcome: Outcome, study: Study) -> lis
     """Return the metrics that suit the task and the watched metric, or at least the first few that have a value."""
     wanted = {*_MAIN_METRICS[outcome], metric_key(study.rounds.watch)}
     if _lacks_threshold(outcome, study):
-        wanted = (wanted | {"loss"}) - _THRESHOLD_METRICS
+        wanted = (wanted | {"loss"}) - THRESHOLD_METRICS
         return [metric for metric in labels if metric in wanted]
 
     main = [metric for metric in labels if metric in wanted]

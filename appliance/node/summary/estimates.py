@@ -5,10 +5,9 @@ import math
 from appliance.node.status.formatting import format_metric_value
 from appliance.node.summary.intervals import Interval
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
-from appliance.sdk.views.summary import Estimate
+from appliance.sdk.views.summary import CUSTOM_PREFIX, Estimate
 
 OBSERVED_EXPECTED = "observed_expected"
-CUSTOM_PREFIX = "own."
 R2 = CUSTOM_PREFIX + "R2"
 MAE = CUSTOM_PREFIX + "absolute error"
 RMSE = CUSTOM_PREFIX + "RMSE"
@@ -31,11 +30,6 @@ REGRESSION_LABELS = {MAE: "Mean absolute error", RMSE: "RMSE", R2: "R2", COVERAG
 _PERCENTAGES = frozenset({"sensitivity", "specificity", "precision", "accuracy", COVERAGE})
 _FRACTIONS = frozenset({"auroc", "f1", "average_precision", "calibration_error"})
 _SIGNIFICANT_DIGITS = 4
-
-
-def metric_key(watch: str) -> str:
-    """Return the key that a value of ``rounds.watch`` has in a summary."""
-    return watch if watch in BUILTIN_METRICS else CUSTOM_PREFIX + watch
 
 
 def build_estimate(

@@ -9,13 +9,13 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.federation.studies.endings import find_ending, is_training_site
 from appliance.federation.studies.state import StudyState
-from appliance.node.summary.estimates import build_estimate, metric_key
+from appliance.node.summary.estimates import build_estimate
 from appliance.node.summary.intervals import Interval, auroc_interval, hanley_mcneil_error, proportion_interval
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
 from appliance.node.summary.verdicts import Pair, choose_metric, compare_intervals, describe_verdicts, name_pairs
 from appliance.protocol.gain_reports import Figures, GainRecord
 from appliance.protocol.metrics import MetricSpec
-from appliance.sdk.views.summary import Estimate, Gains, ModelName, ResultSummary, SiteGain, Verdict
+from appliance.sdk.views.summary import Estimate, Gains, ModelName, ResultSummary, SiteGain, Verdict, metric_key
 
 _STATE_TEXTS = {
     "pending": "pending",

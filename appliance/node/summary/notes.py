@@ -13,6 +13,7 @@ from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
 from appliance.node.summary.suppression import Suppression
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.study import Study
+from appliance.sdk.views.data import DataView
 from appliance.sdk.views.summary import Estimate, Performance, ResultSummary
 from appliance.task_types.registry import task_type
 
@@ -36,10 +37,10 @@ class Note(NamedTuple):
     scope: Scope = "main"
 
 
-def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppression) -> list[Note]:
+def summary_notes(summary: ResultSummary, state: StudyState, data: DataView, suppression: Suppression) -> list[Note]:
     """Return the notes that concern the summary's own figures."""
     return [
-        *_role_notes(summary, state),
+        *_role_notes(summary, state, data),
         *_rollback_notes(summary, state),
         *_row_notes(summary, state),
         *_person_notes(state),
@@ -50,7 +51,7 @@ def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppre
     ]
 
 
-def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
+def _role_notes(summary: ResultSummary, state: StudyState, data: DataView) -> Iterator[Note]:
     study = state.study
     evaluating = [part for part in summary.sites if part.evaluated is not False]
     roles = {part.role for part in evaluating}
@@ -68,7 +69,7 @@ def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
         yield Note(f"The validation at {names} is not external, because pooled metrics selected the model.")
 
     if unknown := [part.site for part in evaluating if part.role == "unknown"]:
-        yield Note(f"It is unknown whether {format_names(unknown)} trained or selected the initial model.")
+        yield Note(_describe_unknown_role(format_names(unknown), data))
 
     external = [part.site for part in evaluating if part.role == "external"]
     if external and len(roles) > 1 and len(summary.groups) == 1:
@@ -76,6 +77,15 @@ def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
             f"The metrics mix the external rows of {format_names(external)} with other rows, because there are no "
             "results by site."
         )
+
+
+def _describe_unknown_role(names: str, data: DataView) -> str:
+    if data.begins_with_file:
+        return (
+            f"The model began as a file, whose training is unknown. After that, {names} did not train or select it in "
+            "this cluster."
+        )
+    return f"{names} did not train or select the model in any study that is on record. Its earlier history is unknown."
 
 
 def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:

@@ -12,7 +12,6 @@ from appliance.node.status.revision_history import evaluating_revision
 from appliance.node.summary.confusion import Confusion, find_confusion
 from appliance.node.summary.estimates import (
     COVERAGE,
-    CUSTOM_PREFIX,
     MAE,
     OBSERVED_EXPECTED,
     RMSE,
@@ -29,7 +28,7 @@ from appliance.node.summary.intervals import (
 from appliance.protocol.metric_noise import Margins
 from appliance.protocol.metrics import REGRESSION_MEANS, REPORTED_PROPORTIONS
 from appliance.protocol.model_metadata import Metrics, ScoreStatistics
-from appliance.sdk.views.summary import CalibrationPoint, Estimate, Performance, Role
+from appliance.sdk.views.summary import CUSTOM_PREFIX, CalibrationPoint, Estimate, Performance, Role
 
 Outcome = Literal["binary", "classes", "regression", "other"]
 """What a study's statistics count. ``other`` is a task that reports only means, or any task with noisy metrics."""

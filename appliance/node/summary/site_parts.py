@@ -12,6 +12,7 @@ from appliance.federation.studies.state import StudyState
 from appliance.node.status.past_members import PastMembers
 from appliance.node.status.revision_history import evaluating_revision, is_training_site
 from appliance.node.status.site_participation import participation_in_model, round_outcomes
+from appliance.sdk.views.data import DataView
 from appliance.sdk.views.studies import ParticipationView, StudyView
 from appliance.sdk.views.summary import Role, SitePart
 
@@ -57,11 +58,10 @@ def _find_role(view: StudyView, state: StudyState, site: NodeName) -> Role:
     if study.initial is None:
         return "external"
 
-    trained = view.data.trained_sites
-    selecting = view.data.selecting_sites
-    if site in (trained or ()) or site in (selecting or ()):
+    data = view.data
+    if site in data.known_trained_sites or site in data.known_selecting_sites:
         return "internal"
-    if trained is None or selecting is None:
+    if data.trained_sites is None or data.selecting_sites is None:
         return "unknown"
     return "external"
 
@@ -71,11 +71,13 @@ def _training(
 ) -> tuple[bool | None, str]:
     """Return the fields ``trained`` and ``training`` of a ``SitePart``."""
     if state.study.is_evaluation_only:
-        if view.data.trained_sites is None:
-            return None, "unknown"
-        if site in view.data.trained_sites:
+        if site in view.data.known_trained_sites:
             return True, "trained in an earlier study"
-        return False, "did not train"
+        if view.data.trained_sites is not None:
+            return False, "did not train"
+        if view.data.begins_with_file:
+            return None, "did not train in this cluster"
+        return None, "unknown"
     if not is_training_site(state, site):
         return False, "validation only"
     if past is None:
@@ -121,9 +123,7 @@ def describe_participation(parts: list[SitePart], view: StudyView, state: StudyS
     if not state.study.is_evaluation_only:
         training.append(_describe_sites({part.site: part.trained for part in parts}))
     if state.study.initial is not None:
-        earlier_sites = view.data.trained_sites
-        names = format_names(earlier_sites) if earlier_sites else "unknown"
-        training.append(f"before this study: {names}")
+        training.append(f"before this study: {_describe_earlier_sites(view.data)}")
 
     lines = {"trained": "; ".join(training)}
     lines["evaluated"] = _describe_sites({part.site: part.evaluated for part in parts})
@@ -132,6 +132,16 @@ def describe_participation(parts: list[SitePart], view: StudyView, state: StudyS
     if missing:
         lines["missing"] = missing
     return lines
+
+
+def _describe_earlier_sites(data: DataView) -> str:
+    known = data.known_trained_sites
+    if data.begins_with_file:
+        names = format_names(known) if known else "no site"
+        return f"{names} in this cluster; the first model's training is unknown"
+    if not known:
+        return "unknown"
+    return format_names(known) if data.trained_sites else f"{format_names(known)}, and possibly others"
 
 
 def _describe_sites(has_taken_part: Mapping[NodeName, bool | None]) -> str:

@@ -88,7 +88,7 @@ def training_facts(study: Study, earlier_rounds: int = 0) -> Iterator[Fact]:
         )
     if study.trains_weights:
         if not task_type(study.task).runs_program:
-            yield "Local training", _describe_local_training(study)
+            yield "Local training", describe_local_training(study)
             if study.privacy.epsilon is not None:
                 yield (
                     "Private training",
@@ -134,7 +134,7 @@ def _describe_rounds(study: Study, earlier_rounds: int) -> str:
     return text
 
 
-def _describe_local_training(study: Study) -> str:
+def describe_local_training(study: Study) -> str:
     training = study.training
     parts = [f"learning rate {training.learning_rate:g}"]
     if training.warmup_rounds:

@@ -77,16 +77,25 @@ def describe_script(study: Study) -> str:
 def revision_facts(revisions: Sequence[RevisionView]) -> Iterator[Fact]:
     """Yield the rounds, the sites and the script's command line of each revision."""
     for revision in revisions:
-        study = revision.study
-        parts = [_describe_rounds(revision), f"sites: {_describe_sites(revision)}"]
-        if script := describe_script(study):
-            parts.append(f"script: {script}")
+        yield f"Revision {revision.number}", describe_revision(revision)
 
-        if revision.is_withdrawal:
-            parts.append(f"the settings from before revision {revision.number - 1}, which was withdrawn")
-        elif study.amends and study.amends.reset:
-            parts.append(f"began without the kept state of {format_names(study.amends.reset)}")
-        yield f"Revision {revision.number}", "; ".join(parts)
+
+def describe_revision(revision: RevisionView) -> str:
+    study = revision.study
+    parts = [_describe_rounds(revision), f"sites: {_describe_sites(revision)}"]
+    has_rounds = revision.last_round >= revision.first_round
+    if has_rounds and revision.trained_sites is None:
+        parts.append("which of them trained is unknown")
+    elif revision.trained_sites and set(revision.trained_sites) != set(study.privacy.sites or ()):
+        parts.append(f"trained at {format_names(revision.trained_sites)}")
+    if script := describe_script(study):
+        parts.append(f"script: {script}")
+
+    if revision.is_withdrawal:
+        parts.append(f"the settings from before revision {revision.number - 1}, which was withdrawn")
+    elif study.amends and study.amends.reset:
+        parts.append(f"began without the kept state of {format_names(study.amends.reset)}")
+    return "; ".join(parts)
 
 
 def _describe_sites(revision: RevisionView) -> str:

@@ -43,6 +43,8 @@ class RevisionView(Struct, frozen=True, kw_only=True):
         first_round, last_round: the training rounds with these settings. ``last_round`` is lower if there was none.
         is_withdrawal: whether the study has returned to earlier settings, which have the same digest.
         refused_by: the sites that the settings name, but that have refused them and sent nothing under them.
+        trained_sites: the sites whose updates are in these rounds. None if the lineage does not show them all, and in a
+            study that was never amended, whose ``participation`` has them.
     """
 
     number: int
@@ -55,3 +57,4 @@ class RevisionView(Struct, frozen=True, kw_only=True):
     last_round: int
     is_withdrawal: bool = False
     refused_by: list[NodeName] = []
+    trained_sites: list[NodeName] | None = None

@@ -26,6 +26,8 @@ class SiteDataView(Struct, frozen=True, kw_only=True):
         uses_fallback: whether the site split its rows without the study's group column.
         evaluated_rows: how many rows the site evaluated in a study without training; None unless it shared that.
         total_rows: how many rows the site had, including those that it could not evaluate; None unless it shared that.
+        packages: the site's version of each package of ``task.requirements``, unless the study states exactly that
+            version. It is empty for a package that is not installed.
     """
 
     changes: int = 0
@@ -34,6 +36,7 @@ class SiteDataView(Struct, frozen=True, kw_only=True):
     uses_fallback: bool = False
     evaluated_rows: int | None = None
     total_rows: int | None = None
+    packages: dict[str, str] = {}
 
 
 class DataView(Struct, frozen=True, kw_only=True):
@@ -52,6 +55,8 @@ class DataView(Struct, frozen=True, kw_only=True):
         trained_sites: the sites whose updates may be in the initial model or its ancestors; None if that is unknown,
             or if the study has no initial model.
         selecting_sites: the sites whose validation rows took part in selecting the initial model; None likewise.
+        known_trained_sites, known_selecting_sites: the same for the studies that are on record, even if others aren't.
+        begins_with_file: whether all studies are on record, back to a file that matched no model of the cluster.
         rows_per_person: no person has more rows in the metrics; 0 unless the calibration bins depend on that.
         limits_rows_per_person: whether a site with an ``id`` may evaluate only some of each person's rows.
     """
@@ -68,6 +73,9 @@ class DataView(Struct, frozen=True, kw_only=True):
     selecting_sites: list[NodeName] | None = None
     rows_per_person: int = 0
     limits_rows_per_person: bool = False
+    known_trained_sites: list[NodeName] = []
+    known_selecting_sites: list[NodeName] = []
+    begins_with_file: bool = False
 
     def comparable_revision(self, version: Version) -> int:
         """Return the first revision whose pooled metrics are comparable with those of ``version``."""

@@ -26,7 +26,12 @@ class Predictor(Struct, frozen=True, kw_only=True):
 class Methods(Struct, frozen=True, kw_only=True):
     """What a study's settings say about its data, its model and its privacy. An analysis has only ``digests``.
 
-    It names no file and no address, because a report is published.
+    A report is published, so it names no file and no address, unless a script's arguments or a variant's options do.
+
+    Attributes:
+        chain: the earlier studies from which the model descends, and the sites that never trained it.
+        variants: the studies among which the model may have been chosen.
+        has_arguments: whether it has a script's arguments, or the settings in which variants differ.
     """
 
     cohort: list[Fact] = []
@@ -35,3 +40,7 @@ class Methods(Struct, frozen=True, kw_only=True):
     model: list[Fact] = []
     privacy: list[Fact] = []
     digests: list[Fact] = []
+    chain: list[Fact] = []
+    variants: list[Fact] = []
+    software: list[Fact] = []
+    has_arguments: bool = False

@@ -5,11 +5,21 @@ from typing import Literal
 from msgspec import Struct
 
 from appliance.common.ids import Digest, NodeName, Version
+from appliance.protocol.metrics import BUILTIN_METRICS
+
+CUSTOM_PREFIX = "own."
+THRESHOLD_METRICS = frozenset({"sensitivity", "specificity", "precision", "accuracy", "f1"})
+"""The metrics that depend on a binary classifier's decision threshold."""
 
 Role = Literal["internal", "external", "mixed", "unknown"]
 """An ``internal`` site has trained or selected the model, and an ``external`` site has done neither."""
 ModelName = Literal["alone", "global", "personalized"]
 Verdict = Literal["better", "worse", "unclear"]
+
+
+def metric_key(watch: str) -> str:
+    """Return the key that a value of ``rounds.watch`` has in a summary."""
+    return watch if watch in BUILTIN_METRICS else CUSTOM_PREFIX + watch
 
 
 class Estimate(Struct, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ STUDY_PAGES = (
     "typical#/study/loans",
     "typical#/study/costs",
     "typical#/compare?study=loans&study=loans-slow",
+    "sweep#/compare?study=slow&study=base&study=fast&study=fewer&study=next",
     "validated#/study/mortality",
     "scripts#/study/three",
     "scripts#/study/forty",

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable
 
+import numpy as np
 from msgspec.structs import replace
 
 from appliance.common.ids import StudyName, compute_digest
@@ -11,6 +12,7 @@ from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics, ResidualBin
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import EvaluationView, LineageEntry, ModelView, SiteResultView
 from appliance.sdk.views.studies import ParticipationView, ResidualsView, SiteView, StudyDetails, StudyView
 from appliance.study_setup.study_file import render_study
@@ -303,6 +305,30 @@ def scripts() -> StudiesNode:
     return node
 
 
+def sweep() -> StudiesNode:
+    """A script with three learning rates, of which one is far worse; one run at other sites; and one that waits."""
+    node = StudiesNode()
+    for name, rate, overlap, sites in (
+        ("fast", "0.1", 0, "abc"),
+        ("slow", "0.001", 14, "abc"),
+        ("base", "0.01", 1, "abc"),
+        ("fewer", "0.01", 0, "ab"),
+    ):
+        positives, negatives = score_histograms(100 * len(sites), center=0.0)
+        final = scored_metrics(np.array([positives, np.roll(negatives, overlap - 8)]))
+        entries = history(10, lambda number, final=final: replace(final, auroc=final.auroc - (10 - number) ** 2 / 500))
+        data = DataView(validation_set={"split": None, "sites": sites})
+        node.put(_swept(name, "--lr", rate), entries, data=data)
+    node.put(_swept("next", "--lr=0.3", "--note", MARKUP), [], state="waiting", text="is waiting for approvals")
+    return node
+
+
+def _swept(name: str, *arguments: str) -> Study:
+    options = {"script": "train.py", "arguments": ["--epochs", "10", *arguments]}
+    task = TaskSettings("script", "heart", options=options, bundle=compute_digest(b"code"))
+    return Study(name, task=task, rounds=Rounds(last=10, watch="auroc"))
+
+
 def analyses() -> StudiesNode:
     """Two finished trainings, and after them analyses in each state."""
     node = StudiesNode()
@@ -321,6 +347,7 @@ NODES: dict[str, Callable[[], StudiesNode]] = {
     "large": large,
     "validated": validated,
     "scripts": scripts,
+    "sweep": sweep,
     "analyses": analyses,
 }
 

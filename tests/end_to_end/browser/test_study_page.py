@@ -62,7 +62,7 @@ async def test_script_has_no_empty_panels_and_no_default_hyperparameters(browser
         await view.open("/compare?study=script&study=loans")
         rows = await _rows(view, "Values in each study")
         [rates] = [values for key, *values in rows if key == "training.learning_rate"]
-        assert sorted(rates) == ["0.001", "–"]
+        assert sorted(rates) == ["0.001", "not used"]
         assert view.errors == []
 
 
@@ -390,11 +390,29 @@ async def test_comparison_overlays_curves_and_lists_only_differing_settings(typi
     await expect(page.get_by_role("radio", name="Loss")).to_be_checked()
     assert await page.locator(".overlay polyline").count() == 2
     assert await _rows(typical, "Values in each study") == [
-        ["privacy.site_metrics", '"shared"', "–"],
+        ["privacy.site_metrics", '"shared"', "default"],
         ["training.learning_rate", "0.001", "0.0001"],
     ]
-    best = await _rows(typical, "Metrics of each study's best model")
-    assert [row[:2] for row in best] == [["loans", "0.4615"], ["loans-slow", "0.6631"]]
+    best = await _rows(typical, "Best models")
+    assert [row[:2] for row in best] == [["loans training", "0.4615 (best value)"], ["loans-slow", "0.6631"]]
+
+
+async def test_comparison_ranks_with_intervals_and_can_be_sorted(browser: Browser) -> None:
+    node = study_scenes.sweep()
+    async with open_node(browser, node, "/compare?study=slow&study=next&study=base&study=fewer&study=fast") as view:
+        ranked = await _rows(view, "Best models")
+        differences = await _rows(view, "Values in each study")
+        await view.page.get_by_role("button", name="AUROC").click()
+        ascending = await _rows(view, "Best models")
+        await view.check_accessibility([(375, "dark")])
+        assert view.errors == []
+
+    assert [row[0] for row in ranked] == ["fast", "base", "slow", "fewer", "next waiting"]
+    assert [row[1] for row in ranked] == ["A", "A", "A", "B", "–"]
+    assert ["best value" in row[2] for row in ranked] == [True, False, False, False, False]
+    assert node.summary("fast").groups[0].estimates["auroc"].interval_text in ranked[0][2]
+    assert (ascending[0][0], ascending[-1][0]) == ("slow", "next waiting")
+    assert differences[0] == ["--lr", "0.001", "0.3", "0.01", "0.01", "0.1"]
 
 
 @pytest.mark.release
@@ -412,9 +430,9 @@ async def test_comparison_warns_if_tasks_differ_on_one_dataset(browser: Browser)
     node = StudiesNode()
     for task in ("ann", "cnn"):
         node.put(replace(LOANS, name=task, task=TaskSettings(task), rounds=Rounds()), history(3, binary))
-    async with open_node(browser, node, "/compare") as view:
+    async with open_node(browser, node, "/compare?metric=loss") as view:
         assert await view.page.locator(".overlay polyline").count() == 2
-        assert "The tasks differ" in await view.text()
+        assert "The tasks or their code differ" in await view.text()
 
 
 @pytest.mark.parametrize(("change", "warns"), [({"hidden": [8]}, False), ({"class_weights": [1, 5]}, True)])
@@ -425,7 +443,7 @@ async def test_comparison_of_losses_warns_only_of_class_weights(browser, change,
         node.put(study, history(3, binary))
     async with open_node(browser, node, "/compare?metric=loss") as view:
         await expect(view.page.locator(".overlay polyline")).to_have_count(2)
-        assert await view.page.locator("#group-0 > .note > b").count() == warns
+        assert ("class weights" in await view.page.inner_text("#group-0")) == warns
 
 
 @pytest.mark.release

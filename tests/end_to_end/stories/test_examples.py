@@ -61,8 +61,8 @@ def test_compare_studies_example_runs(shared_cluster) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     first, second, *sites, prediction = result.stdout.splitlines()[-3 - SITES :]
     assert [line.partition(":")[0] for line in sites] == list(shared_cluster.nodes)
-    assert first.startswith("small-steps: version ")
-    assert second.startswith("large-steps: version ")
+    assert first.startswith("large-steps: version ")
+    assert second.startswith("small-steps: version ")
     assert prediction == "large-steps predicts 7"
     status = wait_until(node.status, "a status")
     expected = {"ann": "training", "small-steps": "finished", "large-steps": "finished"}

@@ -88,6 +88,7 @@ async def test_extended_study_with_other_sites_is_one_run(tmp_path, metrics):
     methods = dict(describe_methods(details).model)
     assert "node0" in methods["Revision 1"]
     assert "node3" in methods["Revision 2"]
+    assert [tuple(revision.trained_sites) for revision in details.revisions] == [FIRST_SITES, LATER_SITES]
 
     lines = verify_evidence(tmp_path, evidence)
     first, second = [line for line in lines if line.startswith("verified: revision")]

@@ -4,12 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
+from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.settings import IMAGE_TASK, Privacy, Rounds, TaskSettings
-from appliance.protocol.study import Amends, Study
-from appliance.sdk.methods.builder import describe_methods
+from appliance.protocol.study import Amends, RecordedSums, Study
+from appliance.sdk.methods.builder import describe_methods, describe_simulated_methods
 from appliance.sdk.methods.revisions import summarize_revisions
 from appliance.sdk.views.amendments import RevisionView
+from appliance.sdk.views.data import DataView, SiteDataView
 from appliance.sdk.views.methods import Predictor
+from appliance.sdk.views.studies import ParticipationView
 from tests.unit.node.api.entries import LOANS, details
 
 
@@ -117,3 +120,53 @@ def test_methods_of_an_amended_script_have_the_rounds_the_arguments_and_the_code
     assert all(part in model["Revision 2"] for part in ("5 to 7", "--lr 0.5"))
     assert {first.digest, second.digest, first.task.bundle, second.task.bundle} <= set(dict(methods.digests).values())
     assert all(part in summarize_revisions(revisions)[2] for part in ("code", "arguments"))
+
+
+def software(study, **packages_by_site):
+    """Return the facts on the packages of a study that a and b have trained, and c has not."""
+    found = details(study)
+    participation = {site: ParticipationView(3, rounds) for site, rounds in {"a": 3, "b": 1, "c": 0}.items()}
+    sites = {site: SiteDataView(packages=packages) for site, packages in packages_by_site.items()}
+    view = replace(found.view, participation=participation, data=DataView(sites=sites))
+    return dict(describe_methods(replace(found, view=view)).software)
+
+
+def with_requirements(study, **requirements):
+    return replace(study, task=replace(study.task, requirements=requirements))
+
+
+def test_package_has_each_sites_version_or_says_that_it_is_unknown():
+    study = with_requirements(script_study(b"1"), pandas="3.1", timm="1.0", tqdm=">=4")
+
+    facts = software(study, b={"pandas": "2.2", "tqdm": "4.6"})
+
+    assert all(part in facts["Package pandas"] for part in ("differ", "3.1 at a", "2.2 at b"))
+    assert facts["Package timm"].startswith("1.0 at a and b;")
+    assert facts["Package tqdm"].startswith("unknown at a; 4.6 at b;")
+    assert all(part in facts["Other versions"] for part in ("unknown", "PyTorch"))
+
+
+def test_versions_of_a_script_that_the_sites_start_are_unknown():
+    study = with_requirements(Study("s", task=TaskSettings("script")), pandas="3.1")
+    assert software(study)["Package pandas"].startswith("unknown")
+
+
+def test_simulation_claims_no_version_for_its_sites():
+    found = details(with_requirements(script_study(b"1"), pandas="3.1"))
+    view = replace(found.view, participation={"site0": ParticipationView(3, 3)})
+    facts = str(describe_simulated_methods(replace(found, view=view)).software)
+    assert ("3.1" in facts, "site0" in facts) == (True, False)
+
+
+def test_totals_of_a_script_name_their_sites():
+    found = details(script_study(b"1"))
+    sums = RecordedSums(compute_digest(b"totals"), ("a", "b", "c"), 2)
+
+    assert "a, b and c" in dict(describe_methods(replace(found, sums=sums)).model)["Totals"]
+    assert "Totals" not in dict(describe_methods(found).model)
+
+
+def test_deleted_variants_that_an_approval_has_counted_are_named_as_unknown():
+    found = replace(details(script_study(b"1")), terms={"a": ApprovalTerms(variants=5, variants_used=2)})
+    [(_, text)] = describe_methods(found, [found], read_summary={}.__getitem__).variants
+    assert all(part in text for part in ("2", "deleted", "unknown"))

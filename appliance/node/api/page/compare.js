@@ -4,26 +4,17 @@ import { chart, dot, isOffScale, legend, legendEntry, line, pointing, rule, slid
 import { findVersion, metricScale, plottedMetrics, series, setCursor } from "./curves.js";
 import { h, memo } from "./elements.js";
 import { count, listed } from "./format.js";
-import {
-  availableMetrics,
-  formatMetricOf,
-  hasMetric,
-  hasNoise,
-  metricLabel,
-  metricValue,
-  watchedMetric,
-} from "./metrics.js";
+import { formatMetricOf, hasMetric, metricKey, metricLabel, metricValue } from "./metrics.js";
+import { rankingSection } from "./ranking.js";
 import { setQuery } from "./routes.js";
 import { extent, roundScale } from "./scales.js";
-import { curvesOf, detailsOf, store } from "./store.js";
-import { comparedResult, hasMixedMetrics } from "./summary.js";
+import { comparisonOf, curvesOf, store } from "./store.js";
+import { hasMixedMetrics } from "./summary.js";
 import { table } from "./tables.js";
-import { card, linkTo, metricChoice, note, pending, roundsText } from "./widgets.js";
+import { card, metricChoice, note, pending } from "./widgets.js";
 
 const MAX_STUDIES = 8;
 const DEFAULT_STUDIES = 2;
-const IGNORED_SETTINGS = ["name", "description"];
-const SCRIPT_HYPERPARAMETERS = ["learning_rate", "batch_size", "proximal", "seed"];
 
 function distinct(values) {
   return [...new Set(values)];
@@ -124,77 +115,20 @@ function overlay(key, entries, metric) {
 
 // --- a group of studies that predict the same target ---
 
-function modelText(study, result) {
-  if (!result) return "none";
-  if (result.version === null) return "latest";
-  if (study.only_judges) return "evaluated";
-
-  const criterion = metricLabel(watchedMetric(study));
-  return `version ${result.version}, by ${criterion}`;
-}
-
-function resultRow({ study, color, result }, metrics) {
-  const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name)];
-  if (hasNoise(study)) name.push(h("small", {}, " with DP noise"));
-  if (result?.scope) name.push(h("small", {}, ` ${result.scope}`));
-
-  const values = metrics.map((metric) => formatMetricOf(result, metric));
-  const validationRows = result ? count(result.metrics.samples) : "–";
-  return { key: study.name, cells: [name, ...values, modelText(study, result), validationRows, roundsText(study)] };
-}
-
-function resultTable(entries, firstMetric) {
-  const results = entries.map((entry) => entry.result);
-  const metrics = availableMetrics(results, firstMetric);
-  const headings = ["Study", ...metrics.map(metricLabel), "Model", "Validation rows", "Progress"];
-  const rows = entries.map((entry) => resultRow(entry, metrics));
-  return [h("h3", {}, "Best models"), table("Metrics of each study's best model", headings, rows)];
-}
-
-function definitionCaveat(entries) {
-  const tasks = entries.map((entry) => entry.details.study.task);
-  const names = distinct(tasks.map((task) => task.name));
-  if (names.length <= 1) return null;
-
-  const warning = h("b", {}, `The tasks differ (${listed(names)}).`);
-  return note(warning, " Compare only the metrics that they define in the same way.");
-}
-
-function classWeightCaveat(entries) {
-  const weights = entries.map(({ details }) => JSON.stringify(details.study.task.options?.class_weights ?? null));
-  if (distinct(weights).length <= 1) return null;
-  return note(h("b", {}, "The class weights differ,"), " and the loss depends on them. Compare the AUROC instead.");
-}
-
-/** Compare the values that the node gives each aspect of a validation set, as `compare_validation_sets` does. */
-function validationCaveat(entries) {
-  const sets = entries.filter(({ study }) => study.best).map(({ study }) => study.data.validation_set);
-  if (sets.length <= 1) return null;
-
-  const different = [];
-  const unknown = [];
-  for (const aspect of Object.keys(sets[0])) {
-    const values = new Set(sets.map((set) => set[aspect]));
-    if (values.delete(null)) unknown.push(aspect);
-    if (values.size > 1) different.push(aspect);
-  }
-
-  if (different.length === 1 && different[0] === "data files") {
-    return note("The validation sets may differ (data files), so the metrics may not be comparable.");
-  }
-  if (different.length > 0) {
-    return note(`The validation sets differ (${different.join(", ")}), so the metrics are not comparable.`);
-  }
-  if (unknown.length > 0) return note(`It is unknown whether the validation sets differ (${unknown.join(", ")}).`);
-  return null;
-}
-
 function externalSitesCaveat(entries) {
   const mixed = entries.filter(({ study }) => hasMixedMetrics(study));
   if (mixed.length === 0) return null;
 
   const names = listed(mixed.map(({ study }) => study.name));
-  return note(`The curves of ${names} include external sites. Choose a model by the table below.`);
+  return note(`The curves of ${names} include external sites. Choose a model by the table above.`);
+}
+
+function amendmentCaveat(entries) {
+  const amended = entries.filter(({ study }) => Object.keys(study.data.amended_at).length > 0);
+  if (amended.length === 0) return null;
+
+  const names = listed(amended.map(({ study }) => study.name));
+  return note(`The curves of ${names} span an amendment, across which their values may not be comparable.`);
 }
 
 function missingCurvesNote(entries, metric) {
@@ -211,8 +145,7 @@ function chooseMetric(available, wanted) {
   return available.includes(wanted) ? wanted : available[0];
 }
 
-function groupCard(entries, index, wantedMetric) {
-  const { key, title } = entries[0].target;
+function groupCard({ group, entries }, index, wantedMetric) {
   const available = entries.flatMap((entry) => entry.metrics);
   const metric = chooseMetric(available, wantedMetric);
   const showsOtherMetric = available.length > 0 && metric !== wantedMetric;
@@ -220,67 +153,26 @@ function groupCard(entries, index, wantedMetric) {
 
   const plottedEntries = entries.filter((entry) => entry.metrics.includes(metric));
   return card(
-    { id: `group-${index}`, title, subtitle },
-    definitionCaveat(entries),
-    metric === "loss" && classWeightCaveat(entries),
-    plottedEntries.length > 0 && overlay(key, plottedEntries, metric),
+    { id: `group-${index}`, title: group.title, subtitle },
+    rankingSection(group, entries, metric && metricKey(metric)),
+    h("h3", {}, "Learning curves"),
+    plottedEntries.length > 0 && overlay(index, plottedEntries, metric),
     externalSitesCaveat(plottedEntries),
+    amendmentCaveat(plottedEntries),
     missingCurvesNote(entries, metric),
-    resultTable(entries, metric ?? watchedMetric(entries[0].study)),
-    validationCaveat(entries),
   );
 }
 
 // --- settings ---
 
-/** Return a study's settings as pairs of a dotted key and the value as text. Unset settings are left out. */
-function flatten(settings, prefix = "") {
-  const pairs = [];
-  for (const [key, value] of Object.entries(settings)) {
-    if (value === null) continue;
-
-    const isSection = typeof value === "object" && !Array.isArray(value);
-    if (isSection) {
-      pairs.push(...flatten(value, `${prefix}${key}.`));
-    } else {
-      const text = JSON.stringify(value).replaceAll('","', '", "'); // a space between the strings of a list
-      pairs.push([prefix + key, text]);
-    }
-  }
-  return pairs;
-}
-
-/** Return a study's settings by key. A script has its own hyperparameters, so the defaults don't describe it. */
-function settingsOf({ study, file }) {
-  const settings = new Map(flatten({ ...study, amends: study.amends ? { revision: study.amends.revision } : null }));
-  if (study.task.name !== "script") return settings;
-
-  for (const key of SCRIPT_HYPERPARAMETERS) {
-    const isStated = file.includes(`\n${key} = `);
-    if (!isStated) settings.delete(`training.${key}`);
-  }
-  return settings;
-}
-
-function differenceRows(entries) {
-  const allSettings = entries.map((entry) => settingsOf(entry.details));
-  const allKeys = allSettings.flatMap((settings) => [...settings.keys()]);
-
-  const rows = [];
-  for (const key of distinct(allKeys).sort()) {
-    if (IGNORED_SETTINGS.includes(key)) continue;
-    const values = allSettings.map((settings) => settings.get(key) ?? "–");
-    if (distinct(values).length > 1) rows.push({ key, cells: [key, ...values] });
-  }
-  return rows;
-}
-
-function differenceCard(entries) {
-  const header = { id: "differences", title: "Settings that differ" };
-  const rows = differenceRows(entries);
-  if (rows.length === 0) return card(header, note("The studies have the same settings."));
-
+function differenceCard(entries, differences) {
+  const header = { id: "differences", title: "Arguments and settings that differ" };
   const names = entries.map((entry) => entry.study.name);
+  const rows = Object.entries(differences).map(([key, texts]) => ({
+    key,
+    cells: [key, ...names.map((name) => texts[name])],
+  }));
+  if (rows.length === 0) return card(header, note("The studies have the same arguments and settings."));
   return card(header, table("Values in each study", ["Setting", ...names], rows, { kind: "words settings" }));
 }
 
@@ -362,44 +254,22 @@ function selectionNotes(studies, { chosen, unknownNames, analysisNames }, groups
   return texts.map((text) => note(text));
 }
 
-/** Return what a study predicts. Metrics for different targets measure different things, and never share an axis. */
-function predictionTarget(details) {
-  const { task } = details.study;
-  const label = task.options?.label;
-  let title = `Dataset “${task.data}”`;
-  if (typeof label === "string") title += `, label “${label}”`;
-  return { title, key: JSON.stringify([task.data, label, details.classes]) };
-}
-
-/** Return an entry for each study whose curves and details have arrived. */
+/** Return an entry for each study whose curves have arrived. */
 function loadedEntries(studies) {
   const entries = [];
   for (const [index, study] of studies.entries()) {
     const points = curvesOf(study).value;
-    const details = detailsOf(study).value;
-    if (!points || !details) continue;
-
-    entries.push({
-      study,
-      points,
-      details,
-      color: `color-${index}`,
-      target: predictionTarget(details),
-      metrics: plottedMetrics(study, points),
-      result: comparedResult(study),
-    });
+    if (points) entries.push({ study, points, color: `color-${index}`, metrics: plottedMetrics(study, points) });
   }
   return entries;
 }
 
-function groupByTarget(entries) {
-  const groups = new Map();
-  for (const entry of entries) {
-    const { key } = entry.target;
-    if (!groups.has(key)) groups.set(key, []);
-    groups.get(key).push(entry);
-  }
-  return [...groups.values()];
+/** Return each of the node's groups with its entries. Metrics for different targets never share an axis. */
+function groupEntries(comparison, entries) {
+  return comparison.groups.map((group) => {
+    const names = group.studies.map((study) => study.name);
+    return { group, entries: entries.filter((entry) => names.includes(entry.study.name)) };
+  });
 }
 
 export function comparePage({ query }) {
@@ -407,10 +277,11 @@ export function comparePage({ query }) {
   const names = requestedNames(query, studies);
   const selection = resolveNames(names);
 
-  const requests = selection.chosen.flatMap((study) => [curvesOf(study), detailsOf(study)]);
+  const comparison = comparisonOf(selection.chosen);
+  const requests = [comparison, ...selection.chosen.map(curvesOf)];
   const pendingRequest = requests.find((request) => !request.value);
   const entries = loadedEntries(selection.chosen);
-  const groups = groupByTarget(entries);
+  const groups = pendingRequest ? [] : groupEntries(comparison.value, entries);
 
   const metrics = distinct(entries.flatMap((entry) => entry.metrics));
   const metric = chooseMetric(metrics, query.get("metric"));
@@ -427,6 +298,6 @@ export function comparePage({ query }) {
     h("div", { id: "heading" }, h("h1", {}, "Compare studies")),
     selectionCard,
     groups.map((group, index) => groupCard(group, index, metric)),
-    entries.length > 1 && differenceCard(entries),
+    !pendingRequest && entries.length > 1 && differenceCard(entries, comparison.value.differences),
   ];
 }

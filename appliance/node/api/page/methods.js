@@ -1,4 +1,4 @@
-// A study's methods: cohort, split, predictors, model, privacy and digests. The node writes all texts.
+// A study's methods: cohort, split, predictors, model, history, privacy and digests. The node writes all texts.
 
 import { h } from "./elements.js";
 import { plural } from "./format.js";
@@ -33,6 +33,15 @@ export function modelCard(methods) {
 
 export function privacyCard(methods) {
   return factCard("privacy", "Privacy", methods?.privacy);
+}
+
+/** Return the cards on the earlier studies, the variants and the packages. */
+export function provenanceCards(methods) {
+  return [
+    factCard("chain", "History of the model", methods?.chain),
+    factCard("variants", "Variants", methods?.variants),
+    factCard("software", "Software", methods?.software),
+  ];
 }
 
 export function statisticsCard(summary) {

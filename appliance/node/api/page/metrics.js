@@ -34,6 +34,13 @@ export function metricLabel(metric) {
   return LABELS.get(metric) ?? metric;
 }
 
+/** Return the key that a metric has in a summary and in a comparison. */
+export function metricKey(metric) {
+  if (LABELS.has(metric)) return metric;
+  const builtIn = [...LABELS.keys()].find((name) => customName(name) === metric);
+  return `own.${builtIn ?? metric}`;
+}
+
 export function isProportion(metric) {
   return LABELS.has(metric) && metric !== "loss";
 }

@@ -45,6 +45,10 @@ async function errorMessage(response) {
 const RESOURCES = ["curves", "details", "importance", "methods", "review", "summary", "tables"];
 const caches = Object.fromEntries(RESOURCES.map((resource) => [resource, new Map()]));
 
+function emptyEntry() {
+  return { value: null, error: "", key: null, isPending: false };
+}
+
 async function getJson(path, parameters) {
   const query = new URLSearchParams(parameters);
   const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
@@ -61,7 +65,7 @@ function cached(resource, study, { dependencies = null, load }) {
   if (store.report) return { value: store.report[resource] ?? null, error: "" };
 
   const cache = caches[resource];
-  if (!cache.has(study.name)) cache.set(study.name, { value: null, error: "", key: null, isPending: false });
+  if (!cache.has(study.name)) cache.set(study.name, emptyEntry());
   const entry = cache.get(study.name);
 
   const startedAt = Math.round(store.status.at - study.age_s);
@@ -141,10 +145,15 @@ export function detailsOf(study) {
   });
 }
 
+/** Return a value that changes when a study starts, ends or is deleted. */
+function otherStudiesKey() {
+  return [store.status.studies.length, finished.revision];
+}
+
 export function methodsOf(study) {
   return cached("methods", study, {
-    // The methods of an amended study have each revision's rounds.
-    dependencies: [study.epsilon, study.guarantee, study.revision > 1 && study.trained_rounds],
+    // The methods have the study's rounds, and the other studies that are its ancestors or variants.
+    dependencies: [study.epsilon, study.guarantee, study.trained_rounds, study.best?.version, otherStudiesKey()],
     load: () => getJson("v1/methods", { study: study.name }),
   });
 }
@@ -179,7 +188,24 @@ export function tablesOf(study) {
   return cached("tables", study, { load: () => getJson("v1/tables", { study: study.name }) });
 }
 
-const datasetsEntry = { value: null, error: "", key: null, isPending: false };
+let comparison = { names: null, entry: null };
+
+/** Return the cache entry of the comparison of these studies. Its value is null until it has exactly them. */
+export function comparisonOf(studies) {
+  const names = JSON.stringify(studies.map((study) => study.name));
+  if (comparison.names !== names) comparison = { names, entry: emptyEntry() };
+
+  const { entry } = comparison;
+  const key = JSON.stringify(studies.map((study) => [study.state, study.revision, study.approvals, lineageKey(study)]));
+  if (entry.key === key || store.disconnected) return entry;
+
+  store.isLoading = true;
+  const parameters = studies.map((study) => ["study", study.name]);
+  if (!entry.isPending) refresh(entry, key, () => getJson("v1/comparison", parameters));
+  return entry;
+}
+
+const datasetsEntry = emptyEntry();
 
 /** Return the cache entry of the sites' descriptions of their datasets. */
 export function datasets() {

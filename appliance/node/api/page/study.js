@@ -15,7 +15,16 @@ import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
 import { failureCard, neverTrainedWarning } from "./failures.js";
 import { capitalize, count, number, plural } from "./format.js";
-import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard, statisticsCard } from "./methods.js";
+import {
+  cohortCard,
+  digestCard,
+  modelCard,
+  predictorCard,
+  privacyCard,
+  provenanceCards,
+  splitCard,
+  statisticsCard,
+} from "./methods.js";
 import { formatMetricOf, hasNoise, metricLabel, studyResult } from "./metrics.js";
 import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { reviewCards, reviewOrigin } from "./review.js";
@@ -397,6 +406,7 @@ export function trainingSections(study, details) {
       pair("data", cohortCard(methods), splitCard(methods)),
       predictorCard(methods),
       pair("training", modelCard(methods), privacyCard(methods)),
+      provenanceCards(methods),
       statisticsCard(summary),
     ],
     effects: effectCard(study, details),
@@ -415,6 +425,7 @@ function scriptSections(study, details) {
     methods: [
       methodsEntry.error && card({ id: "methods", title: "Methods" }, pending(methodsEntry)),
       pair("training", modelCard(methodsEntry.value), privacyCard(methodsEntry.value)),
+      provenanceCards(methodsEntry.value),
       hasPooledMetricsOnly && statisticsCard(summary), // it says which rows these metrics lack
     ],
   };

@@ -31,7 +31,7 @@ export function separateGroups({ groups }) {
 
 /** Return whether the study's pooled metrics mix external rows with other rows. */
 function isMixed(summary) {
-  const hasExternalRows = summary?.sites.some((part) => part.role === "external" && part.evaluated !== false);
+  const hasExternalRows = summary?.sites.some((part) => part.role !== "internal" && part.evaluated !== false);
   return Boolean(hasExternalRows) && summary.groups.at(-1)?.role === "mixed";
 }
 
@@ -59,15 +59,15 @@ function groupMetrics(group) {
   return { metrics, margins };
 }
 
-/** Like `studyResult`, but for the sites that `fetch_compared_result` selects. `scope` then names them. */
+/** Like `studyResult`, but for the sites that `select_compared_group` selects. `scope` then names them. */
 export function comparedResult(study) {
   if (!study.best || !canHaveExternalSites(study)) return studyResult(study);
   const summary = summaryOf(study).value;
   if (!summary) return null;
   if (summary.groups.at(-1)?.role !== "mixed") return studyResult(study);
 
-  const role = study.only_judges ? "external" : "internal";
-  const group = summary.groups.find((candidate) => candidate.role === role) ?? summary.groups.at(-1);
+  const roles = study.only_judges ? ["external", "unknown"] : ["internal"];
+  const group = summary.groups.find((candidate) => roles.includes(candidate.role)) ?? summary.groups.at(-1);
   let scope = `${group.name} sites`;
   if (group.is_withheld) scope += ", figures withheld";
   if (group.estimates.auroc?.is_site_adjusted) scope += `; AUROC: ${adjustmentText(group, group.estimates.auroc)}`;

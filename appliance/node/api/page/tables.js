@@ -54,8 +54,9 @@ function scrollHint(rows, isSortable) {
  * Return a table. A row has `cells`, of which the first is its heading, and may have a `key` and a `class`.
  * If the rows have `values`, one for each cell, the user can sort by these values.
  */
-export function table(label, headings, rows, { kind = "numbers", visibleRows = VISIBLE_ROWS } = {}) {
-  const isSortable = rows.length > 2 && rows.every((row) => row.values);
+export function table(label, headings, rows, options = {}) {
+  const { kind = "numbers", visibleRows = VISIBLE_ROWS, minSortedRows = 3 } = options;
+  const isSortable = rows.length >= minSortedRows && rows.every((row) => row.values);
   const headingCells = headings.map((text, column) => {
     if (isSortable) return sortingHeading(label, text, column);
     return h("th", { scope: "col" }, text);

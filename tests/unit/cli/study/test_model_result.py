@@ -4,6 +4,8 @@ import asyncio
 import csv
 import json
 import re
+import sys
+from xml.etree import ElementTree
 
 import pytest
 from click.testing import CliRunner
@@ -75,6 +77,8 @@ async def test_withheld_total_is_in_no_file(command, node, tmp_path):
     snapshot = json.loads(re.findall("<script[^>]*>(.*?)</script>", report, re.DOTALL)[0])
     assert (list(snapshot["study"]["best"]["metrics"]), snapshot["curves"]) == (["samples"], [])
     assert not (tmp_path / "classes.csv").exists()
+    assert [path.name for path in tmp_path.glob("*.svg")] == ["calibration.svg"]
+    assert not re.search("(External|All) sites[^<]* rows", (tmp_path / "calibration.svg").read_text())
     assert {row["name"] for row in read_rows(tmp_path / "performance.csv") if row["value"]} == {"internal"}
 
 
@@ -90,6 +94,45 @@ async def test_curves_omit_versions_with_other_validation_rows(command, node, tm
     plotted = {point["version"] for point in snapshot["curves"] if "metrics" in point}
     assert plotted & {2, 3, 4} == {2, 4}
     assert snapshot["curves_note"]
+
+
+async def test_plots_stand_alone_and_keep_names_as_text(command, node, tmp_path):
+    await command("hostile", "--out", tmp_path)
+
+    texts = {}
+    for path in tmp_path.glob("*.svg"):
+        elements = list(ElementTree.parse(path).iter())  # noqa: S314 - the product's own output
+        links = [value for element in elements for name, value in element.attrib.items() if name.endswith("href")]
+        assert all(link.startswith("#") for link in links)
+        assert not any(element.tag.endswith(("script", "image")) for element in elements)
+        texts[path.stem] = " ".join(element.text or "" for element in elements if element.tag.endswith("}text"))
+
+    assert texts.keys() == {"curves", "roc", "calibration"}
+    assert node.summaries["hostile"].groups[-1].estimates["auroc"].interval_text in texts["roc"]
+    assert "</script>" in texts["calibration"]
+
+
+async def test_without_matplotlib_the_tables_are_written_and_the_plots_are_missed(command, tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "matplotlib", None)
+    result = await command("mortality", "--out", tmp_path)
+    assert "matplotlib" in result.stderr
+    assert (tmp_path / "methods.csv").exists()
+    assert not list(tmp_path.glob("*.svg"))
+
+
+async def test_out_names_the_variants_and_says_that_arguments_may_hold_paths(command, node, tmp_path):
+    sweep = study_scenes.sweep()
+    node.details += sweep.details
+    node.entries += sweep.entries
+
+    result = await command("base", "--out", tmp_path)
+
+    methods = {row["item"]: row["description"] for row in read_rows(tmp_path / "methods.csv")}
+    assert methods["Script"] == "train.py --epochs 10 --lr 0.01"
+    assert "--lr 0.1" in methods["Variant fast"]
+    assert sweep.summary("fast").groups[0].estimates["auroc"].interval_text in methods["Variant fast"]
+    assert "AUROC" not in methods["Variant fewer"], "it has other sites"
+    assert "paths" in result.stderr
 
 
 async def test_names_are_no_formulas_in_csv(command, tmp_path):

@@ -8,11 +8,11 @@ from appliance.aggregation.score_histograms import bin_probabilities
 from appliance.aggregation.score_statistics import score_statistics
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import compute_digest
-from appliance.node.summary.estimates import BUILTIN_LABELS, CUSTOM_PREFIX
+from appliance.node.summary.estimates import BUILTIN_LABELS
 from appliance.node.summary.performance import build_performance
 from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics
 from appliance.sdk.views.studies import StudyView
-from appliance.sdk.views.summary import ResultSummary, SitePart
+from appliance.sdk.views.summary import CUSTOM_PREFIX, ResultSummary, SitePart
 
 BINS = 256
 
