@@ -21,6 +21,7 @@ _OPTIONAL_TABLES = (
     "performance_by_site",
     "calibration",
     "calibration_by_site",
+    "gains",
     "notes",
     "predictors",
     "classes",

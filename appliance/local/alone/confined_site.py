@@ -26,17 +26,17 @@ class Directories:
     """Where a script trains alone.
 
     Attributes:
-        state: the site API's files, and the script's kept state.
+        root: has the progress, the site API's files, and the script's kept state.
         scratch: the parent of the directories with running code.
     """
 
-    state: Path
+    root: Path
     workspace: Path
     scratch: Path
 
     @property
     def kept_state(self) -> Path:
-        return self.state / "kept"
+        return self.root / "kept"
 
 
 class ConfinedSite(ProgramSite):
@@ -55,7 +55,7 @@ class ConfinedSite(ProgramSite):
     ) -> None:
         """``settings`` are those of the study's own script. ``supervise`` is called often while the script works."""
         setup = SiteSetup(name=name, datasets={study.task.data: settings.data}, alias=f"{study.name} alone")
-        super().__init__(study, bundle, setup, directories.state)
+        super().__init__(study, bundle, setup, directories.root)
         self.workspace = directories.workspace
         self._directories = directories
         self._data = data
@@ -64,7 +64,7 @@ class ConfinedSite(ProgramSite):
         kept_state = directories.kept_state
         boundary = settings.boundary
         if boundary is not None:
-            socket_directory = (directories.state / SOCKET).parent
+            socket_directory = (directories.root / SOCKET).parent
             boundary = replace(boundary, own_directories=(self.workspace, kept_state, socket_directory))
         self.settings = dataclasses.replace(settings, checkpoints=kept_state, kept_state=kept_state, boundary=boundary)
 

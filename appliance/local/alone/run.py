@@ -64,11 +64,11 @@ class AloneRun:
             hand_over=lambda: None,  # this process has no work to leave
         )
         self._directories = Directories(
-            state=alone_state_path(setup.directory, order.ending),
+            root=alone_state_path(setup.directory, order.ending),
             workspace=alone_workspace_path(setup.directory, order.study),
             scratch=setup.directory / SCRATCH_DIR,
         )
-        self._progress = self._directories.state / "progress"
+        self._progress = self._directories.root / "progress"
 
         self._is_stopping = False
         self._is_restartable = True
@@ -94,7 +94,7 @@ class AloneRun:
             log.warning("study %s: the node has not stored the result of training alone: %s", name, error)
             return
         log.info("study %s: training alone has ended", name)
-        shutil.rmtree(self._directories.state, ignore_errors=True)
+        shutil.rmtree(self._directories.root, ignore_errors=True)
 
     def _on_termination(self, *_: object) -> None:
         self._is_stopping = True
@@ -163,10 +163,10 @@ class AloneRun:
         directories = self._directories
         model = load_progress(self._progress)
         if model is None:
-            shutil.rmtree(directories.state, ignore_errors=True)
+            shutil.rmtree(directories.root, ignore_errors=True)
             shutil.rmtree(directories.workspace, ignore_errors=True)  # a script may resume from its own checkpoint
 
-        prepare_directories(self._setup.directory, directories.state, directories.kept_state)
+        prepare_directories(self._setup.directory, directories.root, directories.kept_state)
         return model
 
     def _fetch_base(self) -> BaseModel | None:

@@ -68,8 +68,9 @@ def _describe_sent(details: StudyDetails) -> str:
 
 
 def _describe_named(study: Study) -> str:
+    gains = "the metrics of training alone, and of the global and any personalized model"
     if not study.privacy.shares_site_metrics:
-        return "participation, but no metrics"
+        return f"participation, {gains}" if study.privacy.shares_site_gains else "participation, but no metrics"
 
     if study.is_private_script:
         return "participation, noisy row counts, update norms"
@@ -79,6 +80,8 @@ def _describe_named(study: Study) -> str:
         values.append("update norms")
     if study.privacy.shares_site_calibration:
         values.append("calibration")
+    if study.privacy.shares_site_gains:
+        values.append(gains)
     return ", ".join(values)
 
 

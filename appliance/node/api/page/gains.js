@@ -17,7 +17,8 @@ function siteRows(gains, site) {
 
   return metrics.map((metric) => {
     const estimates = models.map((model) => estimateCell(find(model, metric)));
-    return { key: `${site.site} ${metric}`, cells: [siteName(site.site), samples, gains.metrics[metric], ...estimates] };
+    const cells = [siteName(site.site), samples, gains.metrics[metric], ...estimates];
+    return { key: `${site.site} ${metric}`, cells };
   });
 }
 

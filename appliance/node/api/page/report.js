@@ -37,6 +37,7 @@ function body({ study, details, abstract, methods }) {
     sections.participation,
     sections.performance,
     sections.sites,
+    sections.gains,
     sections.evaluation,
     sections.importance,
     sections.effects,

@@ -7,6 +7,7 @@ const HIDDEN_POLL_MS = 5000;
 const DATASETS_INTERVAL_S = 30; // each request makes the node ask all members
 const MIN_REQUEST_INTERVAL_MS = 250;
 const REVIEW_INTERVAL_S = 5;
+const GAINS_INTERVAL_S = 10;
 // Without the s flag, a dot does not match U+2028 and U+2029, which JSON may contain.
 const SERVER_SENT_EVENT = /^event: (?<name>\w+)\ndata: (?<data>.*)$/s;
 
@@ -161,8 +162,13 @@ export function methodsOf(study) {
 /** Return the cache entry of the summary of a model's result. An analysis and a proposal have none. */
 export function summaryOf(study) {
   if (study.proposal) return { value: null, error: "" };
+
+  // No status tells when a site has trained alone, or has tried it again.
+  const gains = caches.summary.get(study.name)?.value?.gains;
+  const mayChange = gains?.sites.some((site) => ["pending", "failed"].includes(site.state));
+  const period = mayChange ? Math.floor(store.status.at / GAINS_INTERVAL_S) : null;
   return cached("summary", study, {
-    dependencies: [lineageKey(study), study.approvals],
+    dependencies: [lineageKey(study), study.approvals, period],
     load: () => getJson(`v1/studies/${encodeURIComponent(study.name)}/summary`, {}),
   });
 }

@@ -15,6 +15,7 @@ import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
 import { failureCard, neverTrainedWarning } from "./failures.js";
 import { capitalize, count, number, plural } from "./format.js";
+import { gainCard } from "./gains.js";
 import {
   cohortCard,
   digestCard,
@@ -400,6 +401,7 @@ export function trainingSections(study, details) {
     performance: [performanceCard(study, summary), calibrationCard(summary, details)],
     evaluation: pair("evaluation", roc, residuals, classCard(study, result, details, summary)),
     sites: [forestCard(summary), siteCard(study, summary, details)],
+    gains: gainCard(summary),
     participation: participationCard(study, summary),
     methods: [
       methodsEntry?.error && card({ id: "methods", title: "Methods" }, pending(methodsEntry)),
@@ -449,6 +451,7 @@ function trainingPage(study, detailsEntry) {
     sections.evaluation,
     sections.effects,
     sections.sites,
+    sections.gains,
     sections.participation,
     sections.methods,
     pair("setup", stackedCards, settingsCard(detailsEntry)),
