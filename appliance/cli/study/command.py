@@ -67,7 +67,7 @@ from appliance.sdk.views.summary import metric_key
 from appliance.study_setup.initial_schema import missing_schema_warning
 from appliance.study_setup.study_file import load_study, read_initial_model
 
-_MAX_VARIANT_LENGTH = 60
+_MAX_VARIANT_LENGTH = 80
 
 name_argument = click.argument("name")
 checked_name_argument = click.argument("name", metavar="NAME", required=False)

@@ -112,6 +112,7 @@ def _parse_arguments(words: Sequence[str]) -> dict[str, str]:
 
 def _setting_differences(studies: Mapping[str, Study]) -> Differences:
     settings = {name: _effective_settings(study) for name, study in studies.items()}
+    _separate_features(studies, settings)
     declared_keys = {name: task_type(study.task).key_rules().keys() for name, study in studies.items()}
 
     differences = {}
@@ -147,6 +148,28 @@ def _effective_settings(study: Study) -> dict[str, object]:
     if task.script_arguments is not None:
         settings.pop(_ARGUMENTS_KEY, None)
     return settings
+
+
+def _separate_features(studies: Mapping[str, Study], settings: Mapping[str, dict[str, object]]) -> None:
+    """Give tabular studies the key ``features``, and keep the settings only of the features that all of them have."""
+    features = {}
+    for name, study in studies.items():
+        if task_type(study.task).has_feature_columns:
+            with contextlib.suppress(OperatorError):
+                options = parse_options(study.task.options)
+                features[name] = sorted({*options.numbers, *options.categories})
+    if not features:
+        return
+
+    sets = [set(columns) for columns in features.values()]
+    optional = set.union(*sets) - set.intersection(*sets)
+    for name, columns in features.items():
+        values = settings[name]
+        values["features"] = columns
+        numbers = parse_options(studies[name].task.options).numbers
+        values["task.options.numbers"] = [column for column in numbers if column not in optional]
+        for column in optional:
+            values.pop(f"task.options.categories.{column}", None)
 
 
 def _flatten(table: Mapping[str, object], prefix: str) -> Iterator[tuple[str, object]]:
@@ -194,7 +217,7 @@ def _format_values(values: Mapping[str, object]) -> dict[str, str]:
         if not omitted:
             texts[name] = f"all {len(items):,}"
         elif len(omitted) < len(present):
-            texts[name] = f"without {_format_value(omitted)}"
+            texts[name] = f"without {', '.join(omitted)}"
     return texts
 
 

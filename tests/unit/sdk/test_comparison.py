@@ -177,8 +177,9 @@ def test_default_has_its_value_and_trees_have_no_network_settings():
 
 def test_long_list_of_features_shows_only_what_a_study_omits():
     columns = [f"column{number}" for number in range(20)]
-    texts = find_differences({"a": tabular(numbers=columns), "b": tabular(numbers=columns[1:])})["task.options.numbers"]
-    assert [column for column in columns if f'"{column}"' in texts["b"]] == ["column0"]
+    fewer = tabular(numbers=columns[1:], categories={})
+    differences = find_differences({"a": tabular(numbers=columns), "b": fewer})
+    assert differences == {"features": {"a": "all 21", "b": "without column0, job"}}
 
 
 def test_equal_notes_on_validation_sets_are_merged():
