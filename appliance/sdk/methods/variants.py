@@ -25,9 +25,17 @@ def variant_facts(
     if not variants:
         return
 
-    described = [details, *variants[-MAX_DESCRIBED_VARIANTS:]]
+    listed = variants[-MAX_DESCRIBED_VARIANTS:]
+    if details.study.privacy.epsilon is not None:  # the report's guarantee would not cover their exact figures
+        for exact in (each for each in listed if each.study.privacy.epsilon is None):
+            yield f"Variant {exact.view.name}", "it has no differential privacy, so its result is omitted"
+        listed = [each for each in listed if each.study.privacy.epsilon is not None]
+
+    if not listed:
+        return
+
     try:
-        comparison = build_comparison(described, read_summary)
+        comparison = build_comparison([details, *listed], read_summary)
     except OperatorError:
         yield "Results of the variants", "unknown, because this node could not read them"
         return
@@ -41,7 +49,7 @@ def variant_facts(
 
     rankings = [] if metric is None else group.metrics[metric].rankings
     for ranking in rankings:
-        is_complete = len(variants) <= MAX_DESCRIBED_VARIANTS
+        is_complete = len(listed) == len(variants)
         if ranking.validation_set == own_set and ranking.verdict and is_complete:
             yield f"Comparison with {name}", " ".join([ranking.verdict, *ranking.caveats])
 

@@ -8,12 +8,13 @@ from appliance.common.ids import compute_digest
 from appliance.node.summary.estimates import build_estimate
 from appliance.node.summary.intervals import Interval
 from appliance.protocol.model_metadata import Metrics
-from appliance.protocol.settings import Rounds, TaskSettings, Training
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.compare.builder import build_comparison, select_studies
 from appliance.sdk.compare.differences import find_differences
 from appliance.sdk.compare.rows import comparison_rows
 from appliance.sdk.comparisons import summarize_validation_sets
+from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import EvaluationView
 from appliance.sdk.views.summary import Performance, ResultSummary
@@ -180,6 +181,16 @@ def test_long_list_of_features_shows_only_what_a_study_omits():
     fewer = tabular(numbers=columns[1:], categories={})
     differences = find_differences({"a": tabular(numbers=columns), "b": fewer})
     assert differences == {"features": {"a": "all 21", "b": "without column0, job"}}
+
+
+def test_methods_of_a_private_study_have_no_exact_result_of_a_variant():
+    private = replace(LOANS, privacy=Privacy("sum", epsilon=3.0))
+    results = [result("a", 0.611, study=private), result("b", 0.722, study=private), result("exact", 0.833)]
+    summaries = {summary.study: summary for _, summary in results}
+
+    variants = str(describe_methods(results[0][0], [each for each, _ in results], summaries.__getitem__).variants)
+
+    assert [text in variants for text in ("0.722", "exact", "0.833")] == [True, True, False]
 
 
 def test_equal_notes_on_validation_sets_are_merged():
