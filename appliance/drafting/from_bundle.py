@@ -147,7 +147,7 @@ def with_bundle(draft: Draft, selection: Selection, source: Path | None) -> Draf
 
     text = _pin(draft.text, bundle)
     task = parse_study(text, Path()).task
-    if task.name == SCRIPT_TASK:
+    if task_type(task).runs_script:
         path = find_use_of("federated_sum", str(task.options.get("script")), files)
         text = with_keys(text, "task", {"sums": bool(path) or task.sums or None}, _SUMS_NOTE)
         if path:

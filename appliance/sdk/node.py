@@ -25,7 +25,6 @@ from appliance.protocol.metric_noise import margin_columns
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.settings import SCRIPT_TASK
 from appliance.protocol.study import Study
 from appliance.sdk import approval, proposals
 from appliance.sdk.amendments import find_decision_subject
@@ -46,6 +45,7 @@ from appliance.site.payloads import decode_weights
 from appliance.study_setup.bundle_files import changed_source_warning, read_study_bundle
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import load_study, read_initial_model, study_from_mapping
+from appliance.task_types.registry import task_type
 
 Row = dict[str, Any]
 """A flat record whose values are numbers, strings, timezone-aware datetimes or None."""
@@ -449,7 +449,7 @@ class Node:
             For another task, None.
         """
         path = Path(study)
-        has_script = path.suffix == ".py" or load_study(path).task.name == SCRIPT_TASK
+        has_script = path.suffix == ".py" or task_type(load_study(path).task).runs_script
         output = run_script_command(self._file, "simulate", [path], {**options, "json": has_script}, arguments)
         if not has_script:
             sys.stderr.write(output)

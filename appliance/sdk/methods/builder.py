@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.amendment_rules import has_bundled_script
-from appliance.protocol.settings import SCRIPT_TASK
 from appliance.protocol.study import Study
 from appliance.sdk.compare.builder import ReadSummary
 from appliance.sdk.compare.variants import by_start, find_variants
@@ -115,7 +114,7 @@ def _model_facts(details: StudyDetails, task: Methods) -> Iterator[Fact]:
             yield "Script", script
         if has_bundled_script(study):
             yield "Hyperparameters", "those in the script's arguments, and otherwise the script's own defaults"
-        elif study.task.name == SCRIPT_TASK:
+        elif task_type(study.task).runs_script:
             yield "Script", "its name, arguments and hyperparameters are unknown, because each site starts its own copy"
         earlier_rounds = details.revisions[-1].first_round - 1 if details.revisions else 0
         yield from model.training_facts(study, earlier_rounds)

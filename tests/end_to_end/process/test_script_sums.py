@@ -1,6 +1,8 @@
 """A script sums over real nodes before it trains, under its study's one approval."""
 
 import contextlib
+import csv
+import json
 import os
 import re
 import runpy
@@ -17,7 +19,7 @@ from appliance.protocol.settings import Data
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.waiting import until
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(1200)
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples/common_scaler.py"
@@ -126,7 +128,7 @@ def test_one_approval_leads_from_a_common_scaler_to_the_table_despite_kills(tmp_
 
     with cluster_with(tmp_path, [*tables, tables[1]]) as cluster:
         options = [f"--site={site}" for site in sites]
-        start(cluster, "heart", code, "--rounds", 3, *options, "--", "--epochs", 3)
+        start(cluster, "heart", code, "--alone", "--rounds", 3, *options, "--", "--epochs", 3)
         approve(cluster, "heart", sites[1:])
         until(lambda: cluster.view("heart").sums == 1, "the first sum", within_s=240)
 
@@ -147,6 +149,22 @@ def test_one_approval_leads_from_a_common_scaler_to_the_table_despite_kills(tmp_
         mean, std = example["fit_scaler"](pooled)
         torch.testing.assert_close((model["mean"], model["std"]), (mean.float(), std.float()), rtol=0, atol=0)
         assert not [line for line in verify_evidence(cluster, "heart") if "UNSIGNED" in line]
+
+        def has_table():
+            gains = cluster["node0"].api.summary("heart").gains
+            return all(each.state == "done" for each in gains.sites)
+
+        until(has_table, "every site has trained alone", within_s=400)
+        cluster.run("study", "result", "heart", "--out", "report")
+        with (tmp_path / "report/gains.csv").open(encoding="utf-8-sig") as file:
+            alone = [row for row in csv.DictReader(file) if row["model"] == "alone" and row["value"]]
+        data = [f"--data=table:{site}.csv" for site in sites]
+        printed = cluster.invoke("simulate", "heart/train.py", *data, "--alone", "--json", "--", "--epochs", 3).stdout
+        simulated, _ = json.JSONDecoder().raw_decode(printed, printed.index("{"))
+        expected = {each["name"]: each["alone"] for each in simulated["sites"]}
+        assert {row["site"] for row in alone if row["metric"] == "loss"} == set(sites)
+        for row in alone:
+            assert float(row["value"]) == expected[row["site"]][row["metric"]]
 
         network = example["Network"](torch.zeros(10), torch.zeros(10))
         network.load_state_dict(model)

@@ -34,6 +34,7 @@ TASKS = [
 ]
 MAY_RECOGNIZE_TASKS = {
     # These define formats, which must not follow a change in a class.
+    "protocol/amendment_rules.py",
     "protocol/privacy_unit.py",
     "protocol/study.py",
     "protocol/study_validation.py",
