@@ -80,6 +80,13 @@ class Approvals:
         """Return whether an operator has approved the study. False if this user can't tell."""
         return os.access(self._path(study.digest), os.F_OK)
 
+    def approved_at(self, study: Study) -> float | None:
+        """Return the wall time of an operator's latest approval of a study; None if there is none."""
+        try:
+            return self._path(study.digest).stat().st_mtime
+        except OSError:
+            return None
+
     def is_refused(self, study: Digest) -> bool:
         """Return whether an operator has refused the study with this digest. False if this user can't tell."""
         return os.access(self._refusal_path(study), os.F_OK)

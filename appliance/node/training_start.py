@@ -79,4 +79,4 @@ class TrainingStarter(Handler):
             variant_of=UNSET if original is None else original.digest,
             sums=recorded_sums(state),
         )
-        return replace(model, bundle=deferred.bundle)
+        return replace(model, bundle=deferred.bundle, base=deferred.base)

@@ -17,7 +17,6 @@ from appliance.protocol.approval_terms import AllowedArguments, Original
 from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.settings import Data
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.transcript import Transcript
 
 POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 5.0
@@ -204,11 +203,8 @@ class VariantApprover(Handler):
         if approval is None:
             return f"this site lacks the approval's file; {remedy}"
 
-        initial_models = [original.initial.digest]
-        if original.study.task.sums:  # it may have been approved before its sums
-            initial_models.append(Transcript(study=original.digest).digest)
-        is_same_start = (approval.proposer, approval.started_at) == (original.started_by, original.started_at)
-        if not is_same_start or approval.initial_model not in initial_models:
+        approved_start = approval.proposer, approval.started_at, approval.initial_model
+        if approved_start != (original.started_by, original.started_at, original.reviewed_model):
             return f"the approval's file belongs to a deleted study; {remedy}"
         if approval.allowed_arguments != terms.allowed_arguments:
             return f"the approval's file allows other arguments; {remedy}"

@@ -11,6 +11,9 @@ from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
 from appliance.protocol.study import InitialModel, Study
 
 AMENDMENT_CANT_START = "amends: these settings continue a study; to start a new one with them, remove this table"
+SUMMING_CANT_BE_AMENDED = (
+    "a study can't be amended before the sums of its script have ended; stop it, and start a new one"
+)
 
 _SECTIONS = ("task", "training", "rounds", "aggregation", "delivery", "privacy")
 _SCRIPT_OPTIONS = ("script", "arguments")
@@ -19,7 +22,7 @@ _SCRIPT_OPTIONS = ("script", "arguments")
 def find_unamendable_error(study: Study) -> str:
     """Return why a study of this kind can't be amended; otherwise an empty string."""
     if study.is_summing:
-        return "a study can't be amended before the sums of its script have ended; stop it, and start a new one"
+        return SUMMING_CANT_BE_AMENDED
     if not study.kind.has_model:
         return "an analysis can't be amended, because its sums must keep their sites and rows; start a new one"
     if study.privacy.epsilon is not None:

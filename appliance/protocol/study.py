@@ -270,7 +270,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
             (``appliance.aggregation.column_counts``). From protocol 4.
         sums: the totals that the script gets. A study with ``task.sums`` that starts without them sums first, and its
             ``digest`` is that of an empty transcript until ``BeginTraining``. From protocol 8.
-        base: until then, the digest of the model that ``Study.initial`` names.
+        base: for such a study, the digest of the model that ``Study.initial`` names.
     """
 
     digest: Digest

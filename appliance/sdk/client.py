@@ -261,8 +261,8 @@ class NodeApi:
     def record_review(self, details: StudyDetails) -> None:
         """Record that this site has viewed a study with exactly these settings and this initial model."""
         fields = {"study": details.study.name, "digest": details.study.digest}
-        if details.initial_model is not None:
-            fields["initial_model"] = details.initial_model
+        if details.reviewed_model is not None:
+            fields["initial_model"] = details.reviewed_model
         if details.exposure is not None:
             fields["has_exposure"] = "1"
 

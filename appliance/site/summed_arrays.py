@@ -135,6 +135,9 @@ def _to_array(name: str, value: Any) -> NDArray[Any]:
         value = value.detach().cpu()
         value = value.double() if value.is_floating_point() else value
 
+    if _is_labelled(value):  # nullable columns would become objects
+        value = np.array(value.to_numpy().tolist()).reshape(value.shape)
+
     problem = f"federated_sum: {name} must be a number, or an array or a tensor of numbers"
     try:
         array = np.asarray(value)

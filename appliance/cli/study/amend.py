@@ -29,7 +29,7 @@ from appliance.drafting.amendment import CodeSource, with_code, with_sites
 from appliance.drafting.draft import Draft
 from appliance.drafting.script_choices import choose_arguments
 from appliance.jobs.local_site import LocalSite
-from appliance.protocol.amendment_rules import find_unamendable_error, has_bundled_script
+from appliance.protocol.amendment_rules import SUMMING_CANT_BE_AMENDED, find_unamendable_error, has_bundled_script
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Amends, Study
 from appliance.sdk import amendments
@@ -142,6 +142,8 @@ def amend(*, file: Path, name: str, withdraw: bool, yes: bool, **values: Any) ->
         _withdraw(api, details)
         return
 
+    if details.view.is_summing:
+        raise OperatorError(SUMMING_CANT_BE_AMENDED)
     _require_consent(details, config.node, Approvals.of_node(file, config.studies))
     amended, draft = _draft(api, details, changes, site)
     _print_changes(api, details, amended, draft)

@@ -159,7 +159,7 @@ def _find_reason(holder: Demands, candidate: Demands) -> str:
     common = holder.sites & candidate.sites
     shared = holder.state.approvers(common) | candidate.state.approvers(common)
     if shared and not has_model:
-        return "a site compares each analysis with the earlier ones"
+        return "a site computes the exact sums of one study at a time"
     if sites := shared & holder.state_sites:
         return f"that study's {holder.code} would lose its state at {format_names(sites)}"
     if sites := shared & candidate.state_sites:

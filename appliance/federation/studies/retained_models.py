@@ -13,7 +13,7 @@ def retained_models(studies: Studies, policy: Models) -> frozenset[Digest]:
         digests.add(studies.masked_sum.digest)
 
     for state in studies.unfinished():
-        if state.initial.base:
+        if state.initial.base and state.study.is_summing:
             digests.add(state.initial.base)
         if state.lineage.head is None:
             digests.add(state.initial.digest)

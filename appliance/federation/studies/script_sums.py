@@ -21,6 +21,9 @@ def find_start_error(studies: Mapping[StudyName, StudyState], start: StartStudy)
     """Return why a study can't start with these totals, or without any; otherwise an empty string."""
     study = start.study
     first = start.first
+    defers_model = study.task.sums and first.sums is UNSET
+    if first.base is not UNSET and not defers_model:
+        return "only a study that sums first defers its initial model"
     if first.sums is not UNSET:
         is_recorded = any(state.initial.sums == first.sums for state in studies.values())
         if not study.task.sums or not study.is_evaluation_only or not is_recorded:
@@ -28,7 +31,7 @@ def find_start_error(studies: Mapping[StudyName, StudyState], start: StartStudy)
         return ""
 
     if not study.task.sums:
-        return "" if first.base is UNSET else "only a study with task.sums defers its initial model"
+        return ""
     members = start.members or ()
     return find_site_count_error(study, members) or find_initial_error(SummingStudy.derive(study, members), first)
 
@@ -48,8 +51,9 @@ def find_begin_error(state: StudyState | None, by: NodeName, change: BeginTraini
     if by != state.started_by:
         return f"only {state.started_by}, which started {change.name}, creates its initial model"
 
+    deferred = state.initial
     expected = replace(
-        change.first, sums=recorded_sums(state), source=state.initial.source, bundle=state.initial.bundle, base=UNSET
+        change.first, sums=recorded_sums(state), source=deferred.source, bundle=deferred.bundle, base=deferred.base
     )
     if change.first != expected:
         return "the initial model does not have the study's totals, source and code"

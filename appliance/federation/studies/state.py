@@ -38,7 +38,7 @@ from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_compression_error
 from appliance.protocol.summing_study import SummingStudy
-from appliance.protocol.transcript import Question
+from appliance.protocol.transcript import Question, Transcript
 
 State = Literal["open", "paused", "finished"]
 """An ``open`` study is training or queued."""
@@ -187,6 +187,15 @@ class StudyState:
     def start(self) -> str:
         """The ID of this start of the study. No amendment changes it."""
         return start_id(self.study.first_digest, self.started_at)
+
+    @property
+    def reviewed_model(self) -> Digest:
+        """The digest that stands for the initial model in a review. The end of a script's sums does not change it."""
+        if self.initial.base:
+            return self.initial.base
+        if self.study.task.sums and self.study.initial is None:
+            return Transcript(study=self.study.first_digest).digest
+        return self.initial.digest
 
     @property
     def awaits_initial_model(self) -> bool:

@@ -265,7 +265,7 @@ def describe_activity(status: Status) -> str:
     if not candidates:
         return "The initial model is being prepared."
     current = candidates[0]
-    if not current.kind.has_model:
+    if current.needs_all_sites:
         return _describe_sum(current)
 
     if current.model is None:
@@ -278,7 +278,7 @@ def describe_activity(status: Status) -> str:
 
 def _describe_named_round(study: StudyView) -> str:
     """Describe the round of one of several running studies."""
-    if not study.kind.has_model:
+    if study.needs_all_sites:
         return _describe_sum(study)
     if progress := _describe_training_sites(study, study.sites):
         return f"Round {study.study_round} of {study.name}: {progress}"
@@ -295,7 +295,8 @@ def _describe_sum(study: StudyView) -> str:
     site_states = {site.state for site in study.sites.values()}
     is_computing = "training" in site_states and "missing" not in site_states
     if study.state != "training" or not is_computing:
-        return f"The analysis {study.name} {study.text}."
+        noun = "analysis" if study.is_analysis else "study"
+        return f"The {noun} {study.name} {study.text}."
 
     pending = [node for node, site in study.sites.items() if site.state != "finished"]
     progress = format_training_progress(len(study.sites), pending, ANALYSIS_ROUND)

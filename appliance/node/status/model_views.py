@@ -101,6 +101,9 @@ def lineage_view(
     state: StudyState, origin: Origin, stored: Collection[Digest], limit: int, evaluation: LocalEvaluation | None
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
+    if state.study.is_summing:
+        return []
+
     local_metrics_by_model = {} if evaluation is None else evaluation.answers
     models = state.lineage.models[-limit:]  # a limit of 0 slices from the start
     has_model = state.study.kind.has_model

@@ -19,6 +19,7 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, read_if_exists, state_errors, write_atomically
+from appliance.trainer.programs.summed_data import find_earlier_sums, has_changed_since, record_sum
 
 VARIANTS_DIR = "analyses/variants"
 """Relative to the trainer's state directory. Stored files have this path, although they belong to no analysis."""
@@ -31,6 +32,7 @@ class TrainerApprovals:
         self, approvals: Approvals, trainer_dir: Path, read_datasets: Callable[[], Mapping[DataName, Data]]
     ) -> None:
         self._approvals = approvals
+        self._trainer_dir = trainer_dir
         self._directory = trainer_dir / VARIANTS_DIR
         self._read_datasets = read_datasets
         self._originals: dict[Digest, Digest] = {}
@@ -92,6 +94,20 @@ class TrainerApprovals:
         original = self._read_approval(study, order.variant_of).study
         if not has_data_of(original):
             raise _not_covered(study, f"the data has changed since {original.name} began")
+
+    def admit_sums(self, study: Study, data: Data) -> None:
+        """Record that a script sums its dataset. If its review would warn, the approval must be newer than the data."""
+        approved_at = self._approvals.approved_at(study)
+        if approved_at is not None and has_changed_since(self._trainer_dir, data, approved_at):
+            earlier = find_earlier_sums(self._trainer_dir, study, data)
+            if earlier:
+                raise OperatorError(
+                    f"the dataset {study.task.data} has changed since this site approved {study.name}, and "
+                    f"{earlier[0]} has summed it before, so the difference between the totals would reveal the change",
+                    remedy=f"review it again (p2pfl-node study show {study.name}), then p2pfl-node study approve "
+                    f"{study.name}",
+                )
+        record_sum(self._trainer_dir, study, data)
 
     def _has_revision(self, study: Study, started_at: float, state: DataState) -> bool:
         recorded = read_if_exists(self._revision_path(study, started_at)) or b"0"

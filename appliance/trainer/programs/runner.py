@@ -57,7 +57,6 @@ from appliance.trainer.programs.script_end import (
 )
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
-from appliance.trainer.programs.summed_data import record_sum
 from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from appliance.trainer.units.server import ScriptLedger
 
@@ -153,7 +152,7 @@ class ProgramRunner:
         data = ProgramData(self.directory, order, watch, skipped=own_directories, repeated=repeated)
         self.approvals.admit_program_data(order, data.has_data_of)
         if order.is_summing:
-            record_sum(self.directory, study, watch.data)
+            self.approvals.admit_sums(study, watch.data)
         self._charged_failures.on_data(study.digest, order.started_at, data.revision)
         data.report(site)
         return data

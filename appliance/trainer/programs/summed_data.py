@@ -39,6 +39,12 @@ def find_earlier_sums(trainer_dir: Path, study: Study, data: Data) -> list[str]:
     return list(dict.fromkeys(names))
 
 
+def has_changed_since(trainer_dir: Path, data: Data, wall_time: float) -> bool:
+    """Return whether a file or a directory of a dataset is newer than ``wall_time``. Raises StateError."""
+    with state_errors("read", data.path or trainer_dir):
+        return list_files(data, skipped=[trainer_dir]).changed_at > wall_time
+
+
 def _digest_files(trainer_dir: Path, data: Data) -> str:
     with state_errors("read", data.path or trainer_dir):
         return list_files(data, skipped=[trainer_dir]).content_digest()

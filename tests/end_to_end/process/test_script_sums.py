@@ -93,6 +93,7 @@ def test_totals_shape_the_model_reach_a_late_site_and_survive_no_change(tmp_path
         assert "exact totals" in approve(cluster, "first", ["node1", "node2"])
         cluster.run("study", "wait", "first")
         assert export(cluster, "first")["w"].tolist() == [56.0] * 5
+        cluster.run("study", "approve", "first", node="node1")  # by name, so its review must still hold
 
         script.write_text(SCRIPT.replace("rows**2", "rows**3"))
         assert "what is summed" in cluster.invoke("study", "amend", "first", script, "--rounds", 2).stdout
@@ -107,9 +108,13 @@ def test_totals_shape_the_model_reach_a_late_site_and_survive_no_change(tmp_path
         assert export(cluster, "first")["w"].tolist() == [57.0] * 5
         assert sum("federated_sum over 3 sites" in line for line in verify_evidence(cluster, "first")) == 2
 
-        (tmp_path / "node2.csv").write_text("4\n")
         start(cluster, "second", SCRIPT.replace("np.zeros(width)", "np.zeros(len(rows))"), "--rounds", 1, *sites)
-        assert "has changed since first" in approve(cluster, "second", ["node1", "node2"])
+        assert "has changed since first" not in approve(cluster, "second", ["node2"])
+        (tmp_path / "node2.csv").write_text("4\n")
+        approve(cluster, "second", ["node1"])
+        until(lambda: "node2" in cluster.view("second").failures, "node2 keeps its changed rows", within_s=120)
+        assert cluster.view("second").sums == 0
+        assert "has changed since first" in approve(cluster, "second", ["node2"])
         waited = cluster.invoke("study", "wait", "second")
         assert waited.returncode == 1
         assert re.findall(r"float\[\d\]", waited.stdout)[-2:] == ["float[2]", "float[1]"]

@@ -56,6 +56,7 @@ UNUSUAL = {
     "task.name": (NETWORK, "script"),
     "task.code": (NETWORK, DIGEST),
     "task.bundle": (PLUGIN, DIGEST),
+    "task.sums": (PLUGIN, True),
     "task.kind": (NETWORK, "analysis"),
     "task.options": (analysis(), analysis(REGRESSION | {"site_estimates": True}).task.options),
     "rounds.last": (NETWORK, None),

@@ -39,6 +39,11 @@ def test_pandas_labels_are_kept_and_must_agree():
     assert SummedArrays(1, {"n": counts}).digest != SummedArrays(1, {"n": counts.iloc[::-1]}).digest
 
 
+def test_nullable_columns_are_summed():
+    frame = pd.DataFrame({"a": [1], "b": [0.5]}).convert_dtypes()
+    assert add({"x": frame}, {"x": frame})["x"].to_numpy().tolist() == [[2.0, 1.0]]
+
+
 def test_script_without_a_study_gets_its_own_values(monkeypatch):
     monkeypatch.delenv("P2PFL_SITE", raising=False)
     assert federated_sum(count=3, total=np.float32(1.5)) == {"count": 3, "total": 1.5}
