@@ -49,6 +49,7 @@ EXEMPT = {
     "matters when a site lacks the group column": ("task.options.split.fallback",),
     "matters when a site has few validation samples": ("privacy.min_validation_samples",),
     "needs a script that calls train_private": ("privacy.mechanism",),
+    "needs a script that calls federated_sum": ("task.sums",),
     "continues another study": ("amends",),
     "changes only figures": ("task.options.labels", "privacy.site_calibration", "privacy.site_gains", "rounds.rows"),
 }

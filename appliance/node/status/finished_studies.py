@@ -151,8 +151,15 @@ def _build_keys(studies: Studies, states: Sequence[StudyState], inputs: ViewInpu
         snapshot = msgspec.msgpack.encode(StudySnapshot.from_state(state))
         digest = hashlib.sha256(snapshot).digest()
         ancestry = find_ancestry(studies.by_name, state)
-        keys[name] = digest, origins[name], ancestry, inputs.select(state)
+        keys[name] = digest, origins[name], ancestry, _has_source(studies, state), inputs.select(state)
     return keys
+
+
+def _has_source(studies: Studies, state: StudyState) -> bool:
+    """Return whether the study of the initial model still exists. The cached details describe that study."""
+    origin = state.progress.origin
+    source = None if origin is None else studies.by_name.get(origin.study or "")
+    return origin is not None and source is not None and source.study.first_digest == origin.study_digest
 
 
 def with_current_ages(view: StudyView, state: StudyState, at: float) -> StudyView:

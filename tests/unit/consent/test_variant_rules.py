@@ -52,6 +52,7 @@ VALUES = [
     *({"y": DIGEST}, {"age": {"from": 65}}, {"age": "increasing"}, {"group": "ward"}, {"sex": ["f"]}),
 ]
 SPECIAL_VALUES = {
+    "amends": [{"revision": 2, "first": DIGEST, "previous": DIGEST}],
     "task.options.batch_norm": ["adaptive"],
     "task.options.last_layer": ["computed"],
     "task.options.model": [REMOVED],

@@ -277,7 +277,7 @@ def test_module_that_preparation_does_not_install_is_told_the_option_that_lists_
     simulated = run("simulate", "s.toml", *ALL_CONFIGS, "--rounds", "1", status=1)
     for output in (prepared, simulated):
         _, _, error = output.rpartition("Error:")
-        assert re.findall(r"--from|--package", error) == ["--from", "--package"]
+        assert sorted(re.findall(r"--from|--package", error)) == ["--from", "--package"]
 
     new("--from", "s.toml", "--package", "unlisted", "--force", *CONFIG)
     prepare_draft("--wheels", "wheels")

@@ -33,6 +33,8 @@ HARMLESS = (
     # These only compare texts.
     "appliance.trainer.programs.probe.is_bundled",
     "appliance.trainer.programs.versions.satisfies",
+    # It escapes and shortens a text.
+    "appliance.trainer.loading.stored_traceback.printable_traceback",
     # It copies a module of ours into an environment.
     "appliance.trainer.vision_hook.install_hook",
     # These describe the result of a job.

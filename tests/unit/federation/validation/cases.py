@@ -54,7 +54,7 @@ from appliance.protocol.operator_requests import (
 )
 from appliance.protocol.secagg_messages import Cohort
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
-from appliance.protocol.study import Amends, InitialModel, Study
+from appliance.protocol.study import Amends, InitialModel, RecordedSums, Study
 from appliance.protocol.transcript import Question, Transcript
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.memberships import make_membership
@@ -350,6 +350,9 @@ def sealed_after_sum(expected, initial):
 
 
 CASES = {
+    "start with totals of its own": case(
+        "invalid", signed("a", StartStudy(EXTENDED, InitialModel(DIGESTS[0], sums=RecordedSums(DIGESTS[1], ALL, 1))))
+    ),
     "training that begins without sums": case(
         "invalid", signed("a", BeginTraining("s", EXTENDED.digest, InitialModel(DIGESTS[1]))), before=AMENDABLE
     ),

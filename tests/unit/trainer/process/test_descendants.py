@@ -40,7 +40,7 @@ def start(site, name, *, is_bundle):
     source = TASK + f"os.system('setsid sleep 120 & echo $! $PPID >{folder}/pids')\n"
     if is_bundle:
         bundle = Bundle({f"{name}.py": source})
-        site.node.queue.code = StudyCode(lambda _: bundle, list, None)
+        site.node.queue.code = StudyCode(lambda _: bundle, list, None, None)
         task = TaskSettings(f"{name}:make", bundle=bundle.digest)
     else:
         (folder / f"{name}.py").write_text(source)
