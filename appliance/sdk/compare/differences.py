@@ -140,7 +140,7 @@ def _effective_settings(study: Study) -> dict[str, object]:
     if task.has_feature_columns:
         with contextlib.suppress(OperatorError, msgspec.ValidationError):  # another member's study can be invalid
             options = msgspec.to_builtins(parse_options(study.task.options))
-            if study.task.has_trees:
+            if study.kind.sums_histograms:
                 options["trees"] = msgspec.to_builtins(study.tree_settings)
             tables["task"]["options"] = options
 

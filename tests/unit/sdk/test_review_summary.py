@@ -56,7 +56,6 @@ UNUSUAL = {
     "task.name": (NETWORK, "script"),
     "task.code": (NETWORK, DIGEST),
     "task.bundle": (PLUGIN, DIGEST),
-    "task.sums": (PLUGIN, True),
     "task.kind": (NETWORK, "analysis"),
     "task.options": (analysis(), analysis(REGRESSION | {"site_estimates": True}).task.options),
     "rounds.last": (NETWORK, None),
@@ -72,6 +71,7 @@ UNUSUAL = {
 SHOWN = {
     "description": (NETWORK, "Mortality"),
     "task.data": (NETWORK, "biopsies"),
+    "task.sums": (PLUGIN, True),
     "rounds.quorum": (NETWORK, 5),
     "rounds.rows": (EVALUATION, "unseen"),
     "rounds.validation_only": (NETWORK, ("node1",)),
