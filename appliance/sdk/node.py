@@ -251,7 +251,7 @@ class Node:
 
         Args:
             studies: The names of the studies.
-            metric: The default is the metric that the first study monitors.
+            metric: The default is the first study's monitored metric, or the AUROC if only that has an interval.
         """
         selected = select_studies(studies, self._api.studies(archived=True, proposed=True))
         return comparison_rows(build_comparison(selected, self._api.summary), metric)

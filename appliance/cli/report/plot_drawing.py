@@ -64,7 +64,10 @@ def draw_curves(figure: Figure, result: ModelResult, curves: Sequence[Curve]) ->
         for round_ in amendments:
             axes.axvline(round_, color="#555555", linestyle=":", linewidth=1)
 
-    marks = [f"A ring marks the best model, version {result.best.version}."]
+    best_round = next((point.round for curve in curves for point in curve.points if point.is_best), None)
+    marks = []
+    if best_round is not None:
+        marks.append(f"A ring marks the best model, after round {best_round:,}.")
     if rollbacks:
         marks.append("Dashed line: rollback.")
     if amendments:

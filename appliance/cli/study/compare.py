@@ -25,12 +25,16 @@ _BEST_MARK = "*"
     short_help="Rank studies by a metric, with intervals.",
     examples={
         "Compare a study with its variants": "p2pfl-node study compare risk",
-        "Compare two studies by their AUROC": "p2pfl-node study compare risk shallow --metric auroc",
+        "Compare two studies by their loss": "p2pfl-node study compare risk shallow --metric loss",
     },
 )
 @config_option
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("--metric", metavar="NAME", help="Rank by this metric, instead of the one that the first study monitors.")
+@click.option(
+    "--metric",
+    metavar="NAME",
+    help="Rank by this metric. The default is the first study's monitored one, or AUROC if only that has an interval.",
+)
 def compare(file: Path, names: tuple[str, ...], metric: str | None) -> None:
     """Rank the best models of several studies, and show the arguments and settings that differ.
 
@@ -83,8 +87,7 @@ def _metric_heading(group: ComparedGroup, key: str | None) -> str:
         return "metric"
 
     label = escape_unprintable(group.metrics[key].label)
-    has_interval = any(study.estimates[key].interval_text for study in group.studies if key in study.estimates)
-    return f"{label} (95 % interval)" if has_interval else label
+    return f"{label} (95 % interval)" if group.has_interval(key) else label
 
 
 def _describe_study(study: ComparedStudy) -> str:

@@ -1,6 +1,6 @@
 """Builds the comparison of several studies from their details and their summaries."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import combinations
 from string import ascii_uppercase
 from typing import NamedTuple
@@ -97,16 +97,27 @@ def choose_metric(comparison: Comparison, wanted: str | None) -> list[str | None
     """Return the key of the metric that ranks each group; None for a group without it. Raises OperatorError."""
     keys = []
     for group in comparison.groups:
-        candidates: Iterable[str] = group.metrics
-        if wanted is not None:
+        if wanted is None:
+            keys.append(default_metric(group))
+        else:
             candidates = (wanted, metric_key(wanted), metric_key(wanted.replace("_", " ")))
-        keys.append(next((key for key in candidates if key in group.metrics), None))
+            keys.append(next((key for key in candidates if key in group.metrics), None))
 
     if wanted is not None and not any(keys):
         available = dict.fromkeys(key for group in comparison.groups for key in group.metrics)
         remedy = f"choose one of {', '.join(available)}" if available else "wait until a model has been evaluated"
         raise OperatorError(f"none of these studies has the metric {wanted[:100]}", remedy=remedy)
     return keys
+
+
+def default_metric(group: ComparedGroup) -> str | None:
+    """Return the key of the monitored metric, or of the AUROC if only that has an interval and no study lacks it."""
+    monitored = next(iter(group.metrics), None)
+    if monitored is None or group.has_interval(monitored):
+        return monitored
+
+    is_common = all("auroc" in study.estimates for study in group.studies if study.estimates)
+    return "auroc" if is_common and group.has_interval("auroc") else monitored
 
 
 def _build_group(entries: Sequence[_Entry]) -> ComparedGroup:

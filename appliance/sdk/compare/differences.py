@@ -25,6 +25,7 @@ _NOT_SET = "not set"
 _NOT_USED = "not used"
 _DEFAULT = "default"
 _ARGUMENTS_KEY = "task.options.arguments"
+_REVISION_KEY = "revision"
 _IGNORED_KEYS = ("name", "description", "amends", "trial")
 _OPTION = re.compile(r"-(?![\d.]|$)")
 """Matches the start of an option, but not of a negative number."""
@@ -48,6 +49,9 @@ def find_differences(studies: Mapping[str, Study]) -> Differences:
 
 def describe_differences(differences: Differences, name: str) -> str:
     """Return the values that one study states, such as "--lr 0.1, training.seed 2"; empty without any difference."""
+    if differences.get(_REVISION_KEY, {}).get(name) == "1":  # the study was never amended
+        differences = {key: texts for key, texts in differences.items() if key != _REVISION_KEY}
+
     parts = []
     for key, texts in differences.items():
         if texts[name] == _GIVEN:
@@ -135,7 +139,7 @@ def _effective_settings(study: Study) -> dict[str, object]:
     tables = msgspec.to_builtins(study)
     for key in _IGNORED_KEYS:
         tables.pop(key, None)
-    tables["revision"] = study.revision
+    tables[_REVISION_KEY] = study.revision
 
     if task.has_feature_columns:
         with contextlib.suppress(OperatorError, msgspec.ValidationError):  # another member's study can be invalid

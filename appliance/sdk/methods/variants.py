@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator
 
 from appliance.common.errors import OperatorError
-from appliance.sdk.compare.builder import ReadSummary, build_comparison
+from appliance.sdk.compare.builder import ReadSummary, build_comparison, default_metric
 from appliance.sdk.compare.differences import describe_differences
 from appliance.sdk.compare.rows import ranked_studies
 from appliance.sdk.compare.variants import find_variants
@@ -41,7 +41,7 @@ def variant_facts(
         return
 
     [group] = comparison.groups
-    metric = next(iter(group.metrics), None)
+    metric = default_metric(group)
     own_set = group.studies[0].validation_set
     for study, _ in ranked_studies(group, metric):
         settings = describe_differences(comparison.differences, study.name) or "the same settings"

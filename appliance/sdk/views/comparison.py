@@ -68,6 +68,10 @@ class ComparedGroup(Struct, frozen=True, kw_only=True):
     metrics: dict[str, ComparedMetric]
     notes: list[str] = []
 
+    def has_interval(self, key: str) -> bool:
+        """Return whether any of the studies has a confidence interval for a metric."""
+        return any(study.estimates[key].interval_text for study in self.studies if key in study.estimates)
+
 
 class Comparison(Struct, frozen=True, kw_only=True):
     """Several studies side by side.

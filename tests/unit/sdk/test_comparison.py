@@ -11,7 +11,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.compare.builder import build_comparison, select_studies
-from appliance.sdk.compare.differences import find_differences
+from appliance.sdk.compare.differences import describe_differences, find_differences
 from appliance.sdk.compare.rows import comparison_rows
 from appliance.sdk.comparisons import summarize_validation_sets
 from appliance.sdk.methods.builder import describe_methods
@@ -63,6 +63,47 @@ def test_best_value_wins_only_if_its_interval_overlaps_no_other(margin, winners)
     assert marked(rows) == ["b"]
     assert marked(rows, "is_clear_winner") == winners
     assert ("no interval" in rows[0]["note"]) == (margin is None)
+
+
+def with_loss(found, loss, interval=None):
+    """Return a result that also has the loss, which its study monitors."""
+    study, summary = found
+    [group] = summary.groups
+    group = replace(group, estimates=group.estimates | {"loss": build_estimate("loss", loss, interval, None)})
+    summary = replace(summary, metrics=summary.metrics | {"loss": "Loss"}, groups=[group])
+    settings = replace(study.study, rounds=Rounds(watch="loss"))
+    return replace(study, study=settings, view=replace(study.view, watch="loss")), summary
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "interval", "expected"),
+    [
+        ({}, {}, None, "auroc"),
+        ({}, {}, Interval(0.1, 0.9, "Wald"), "loss"),
+        ({}, {"metric": "accuracy"}, None, "loss"),
+        ({"margin": None}, {"margin": None}, None, "loss"),
+    ],
+)
+def test_default_is_the_auroc_if_all_have_it_and_only_it_has_an_interval(first, second, interval, expected):
+    results = [with_loss(result("a", 0.7, **first), 0.3, interval), with_loss(result("b", 0.8, **second), 0.4)]
+
+    assert compare(*results)[0]["metric"] == expected
+    assert compare(*results, metric="loss")[0]["metric"] == "loss"
+
+
+def test_methods_give_the_variants_an_interval_and_name_the_selecting_metric():
+    results = [with_loss(result("a", 0.7), 0.3), with_loss(result("b", 0.8), 0.4)]
+    summaries = {summary.study: summary for _, summary in results}
+
+    methods = describe_methods(results[0][0], [each for each, _ in results], summaries.__getitem__)
+
+    assert summaries["b"].groups[0].estimates["auroc"].interval_text in dict(methods.variants)["Variant b"]
+    assert "monitoring loss" in str(methods.model)
+
+
+def test_only_an_amended_study_has_a_revision():
+    differences = {"--lr": {"a": "1", "b": "2"}, "revision": {"a": "1", "b": "2"}}
+    assert [describe_differences(differences, name) for name in "ab"] == ["--lr 1", "--lr 2, revision 2"]
 
 
 def test_noisy_loss_is_ranked_upwards_without_a_winner():

@@ -82,6 +82,24 @@ async def test_withheld_total_is_in_no_file(command, node, tmp_path):
     assert {row["name"] for row in read_rows(tmp_path / "performance.csv") if row["value"]} == {"internal"}
 
 
+@pytest.mark.parametrize("is_withheld", [False, True])
+async def test_note_says_why_plots_are_missing(command, node, tmp_path, is_withheld):
+    if is_withheld:
+        study_scenes.withhold_total(node, "mortality")
+    summary = node.summaries["mortality"]
+    node.summaries["mortality"] = replace(summary, groups=[replace(each, calibration=[]) for each in summary.groups])
+
+    result = await command("mortality", "--out", tmp_path)
+
+    assert "roc.svg" in result.stderr
+    assert ("withheld" in result.stderr, not list(tmp_path.glob("*.svg"))) == (is_withheld, is_withheld)
+
+
+async def test_caption_of_the_curves_counts_rounds_like_their_axis(command, tmp_path):
+    await command("mortality", "--out", tmp_path)
+    assert re.search(r"best model[^<]* round \d", (tmp_path / "curves.svg").read_text())
+
+
 async def test_curves_omit_versions_with_other_validation_rows(command, node, tmp_path):
     index, other = next(
         (i, each) for i, each in enumerate(node.entries) if (each.study, each.version) == ("mortality", 3)
@@ -227,11 +245,10 @@ async def test_first_page_marks_noisy_rows_and_names_the_group(command, node, tm
 
 
 async def test_python_report_warns_only_of_a_problem(file, node, tmp_path, caplog):
-    study_scenes.withhold_total(node, "mortality")
-    (tmp_path / "classes.csv").touch()
+    (tmp_path / "importance.csv").touch()
     async with served(node, file.parent / "state"):
         await asyncio.to_thread(Node(file).report, "mortality", tmp_path)
 
     [warning] = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert "classes.csv" in warning
+    assert "importance.csv" in warning
     assert not re.search("report.html|JSON", warning)
