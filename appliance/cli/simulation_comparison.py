@@ -13,9 +13,10 @@ from appliance.common.wrapping import wrap
 from appliance.jobs.simulation.comparison import choose_tested_metric, compare_models, models_of
 from appliance.jobs.simulation.training_job import SimulationResult
 from appliance.local.simulation.site_result import SiteResult
-from appliance.node.summary.verdicts import describe_verdicts, name_pairs
+from appliance.node.summary.verdicts import describe_start, describe_verdicts, label_model, name_pairs
 from appliance.protocol.metrics import ACCURACY, AUROC, BUILTIN_METRICS, LOSS, MetricSpec, without_internal_metrics
 from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.study import Study
 from appliance.sdk.views.summary import ModelName
 
 _WIDTH = 80
@@ -25,7 +26,7 @@ _SAMPLES_WIDTH = len("samples")
 _COLUMN_GAP = 3
 
 
-def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: str) -> None:
+def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: str, *, initial: str | None) -> None:
     """Print one table for all sites, and the differences that their samples support."""
     present = [(name, each) for site in sites.values() for name, each in models_of(site).items() if each is not None]
     models: list[ModelName] = [name for name in get_args(ModelName) if name in dict(present)]
@@ -45,8 +46,8 @@ def print_sites(sites: Mapping[str, SiteResult], watched: MetricSpec, heading: s
             _print_table(_global_table(sites, group))
         return
 
-    _print_table(_comparison_table(sites, metrics, models))
-    for text in _describe_verdicts(sites, watched):
+    _print_table(_comparison_table(sites, metrics, models, initial))
+    for text in (*_describe_start(sites, initial), *_describe_verdicts(sites, watched, initial)):
         click.echo(wrap(escape_unprintable(text), indent=2, width=_WIDTH))
 
 
@@ -78,8 +79,11 @@ def _global_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec]) ->
     return result
 
 
-def _comparison_table(sites: Mapping[str, SiteResult], metrics: list[MetricSpec], models: list[ModelName]) -> Table:
-    result = table("site", "samples", "metric", *models, right=("samples", *models))
+def _comparison_table(
+    sites: Mapping[str, SiteResult], metrics: list[MetricSpec], models: list[ModelName], initial: str | None
+) -> Table:
+    labels = [label_model(model, initial) for model in models]
+    result = table("site", "samples", "metric", *labels, right=("samples", *labels))
     for name, site in sites.items():
         first_cells = [Text(name), Text(_format_samples(site))]
         for metric in metrics:
@@ -105,14 +109,20 @@ def _format_value(metric: MetricSpec, metrics: Metrics | None) -> str:
     return "-" if value is None else f"{value:.4f}"
 
 
-def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec) -> Iterator[str]:
+def _describe_start(sites: Mapping[str, SiteResult], initial: str | None) -> Iterator[str]:
+    if any(site.alone is not None for site in sites.values()):
+        yield from describe_start(initial)
+
+
+def _describe_verdicts(sites: Mapping[str, SiteResult], watched: MetricSpec, initial: str | None) -> Iterator[str]:
     tested = choose_tested_metric(list(sites.values()), watched)
     verdicts = {name: compare_models(site, tested) for name, site in sites.items()}
-    return describe_verdicts(verdicts, tested, dependent=[name for name, site in sites.items() if site.has_few_persons])
+    dependent = [name for name, site in sites.items() if site.has_few_persons]
+    return describe_verdicts(verdicts, tested, dependent=dependent, initial=initial)
 
 
 def describe_results(
-    study: str, result: SimulationResult, sites: Mapping[str, SiteResult], watched: MetricSpec
+    study: Study, result: SimulationResult, sites: Mapping[str, SiteResult], watched: MetricSpec
 ) -> dict[str, object]:
     """Return the content of ``--json``."""
     reported = next(iter(result.events.values())).metric_names
@@ -132,13 +142,14 @@ def describe_results(
         rows.append({"name": name, **models, "gains": gains})
 
     return {
-        "study": study,
+        "study": study.name,
         "rounds": result.last_round,
         "metric": watched.name,
         "tested_metric": None if tested is None else tested.name,
         "curves": curves,
         "sites": rows,
         "epsilon": result.epsilon or None,
+        "notes": list(_describe_start(sites, study.initial)),
     }
 
 

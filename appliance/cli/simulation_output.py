@@ -88,7 +88,7 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
         heading = f"Each site's results on its own validation set, after round {result.last_round}"
         if len(result.curves) > 1:
             heading += f" of {list(result.curves)[-1]}"
-        print_sites(dict(zip(names, result.sites, strict=True)), metric, heading)
+        print_sites(dict(zip(names, result.sites, strict=True)), metric, heading, initial=study.initial)
 
     if plots is not None and is_without_metrics:
         click.echo(format_warning("--plots: without metrics, there are no learning curves to write"), err=True)

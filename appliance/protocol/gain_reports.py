@@ -48,7 +48,7 @@ class GainRecord(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
         ending: identifies the revision and the last model with which the study had finished. An extension has another.
         events: the samples of a binary classifier's second class; None for other tasks, or if a class is small.
         has_repeated_persons: whether a person has several samples, so that they are not independent.
-        version: that of the global model, which is the latest that the site has evaluated; None if there is none.
+        version: that of the global model, the last that the study has evaluated; None if the site has missed it.
         has_local_layers: whether the site has evaluated the global model with the tensors of ``local``.
         personalized: the model after the script's personal epochs.
     """

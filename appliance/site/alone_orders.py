@@ -15,6 +15,7 @@ class AloneOrder(Struct, frozen=True, kw_only=True):
         ending: see ``GainRecord``. It also identifies the order.
         rounds: the number of rounds that the study has trained.
         base: the digest of the study's initial model if the study sets ``initial``; otherwise None.
+        awaits_base: whether the node has yet to receive that model. Until then, the trainer does not begin.
         has_failed: whether the node has recorded that a trainer has given up.
     """
 
@@ -24,6 +25,7 @@ class AloneOrder(Struct, frozen=True, kw_only=True):
     site: NodeName
     rounds: int
     base: Digest | None = None
+    awaits_base: bool = False
     has_failed: bool = False
 
 

@@ -203,7 +203,7 @@ def _gain_rows(gains: Gains, site: SiteGain) -> list[list[str]]:
         if any(intervals):
             rows.append(["", "", *intervals])
 
-    if site.samples is None:
+    if site.state != "done":
         return rows
     for index, text in enumerate([site.site, f"{site.samples:,} samples"]):
         if index == len(rows):

@@ -49,13 +49,16 @@ class GainHandler(RecordHandler[GainRecord]):
             record = None
         if record is not None and record.state != "failed":
             return None
+
+        base = None if state.study.initial is None else state.initial.digest
         return AloneOrder(
             ending=ending,
             study=state.study,
             started_at=state.started_at,
             site=node,
             rounds=state.trained_rounds,
-            base=None if state.study.initial is None else state.initial.digest,
+            base=base,
+            awaits_base=base is not None and not self._models.has(base),
             has_failed=record is not None,
         )
 
@@ -79,6 +82,11 @@ class GainHandler(RecordHandler[GainRecord]):
         self._set_own(state, complete_record(result, state, self._evaluations.get(order.study.name)))
         await self._write()
 
+    def _is_current(self, start: str, record: GainRecord) -> bool:
+        studies = self._core.studies
+        name = studies.index.names_by_start[start]
+        return record.ending == find_ending(studies.by_name[name])
+
     def _send_report(self, peer: NodeName, start: str, record: GainRecord) -> None:
         self._mesh.send(peer, GainReport(start=start, record=record))
 
@@ -101,6 +109,8 @@ class GainHandler(RecordHandler[GainRecord]):
             raise RemoteError("gain report: its study has no privacy.site_gains")
         if record.state == "done" and record.samples < privacy.validation_minimum:
             raise RemoteError("gain report: it has too few samples")
+        if not self._is_current(report.start, record):
+            return  # one of the two logs is behind; if it is this node's, a later copy of the report is accepted
 
         # A site that was restored from an older backup may be unable to compute its figures again.
         known = self.store.get(report.start, peer)
@@ -119,32 +129,38 @@ def complete_record(result: AloneResult, state: StudyState, evaluation: LocalEva
     All three are on the same rows, so the same rules on small classes hold for them.
     """
     record = result.record
-    if record.alone is None or evaluation is None:
+    head = state.lineage.head
+    if record.alone is None or evaluation is None or head is None:
         return record
 
     model = evaluation.model
     metrics = evaluation.metrics
     personalized = None
-    head = state.lineage.head
     gain = evaluation.gain
-    if gain is not None and head is not None and gain.model == head.digest:
+    if gain is not None and gain.model == head.digest:
         personalized = gain.own
         if model != gain.model:  # this site has missed the final evaluation
             model = gain.model
             metrics = gain.together
 
-    version = _find_version(state, model)
-    if version is None:  # the evaluation is of an earlier study with this name
+    if not _is_last_model(state, model):  # this site has missed the last rounds, or was restored from an older backup
         return record
     if not _has_same_rows(result, metrics):
         return GainRecord(ending=record.ending, state="other rows")
 
     watched = state.study.rounds.monitored_metric
     shareable = record.alone
+    version = _find_version(state, model)
     record = replace(record, version=version, global_model=Figures.of_metrics(metrics, watched).limited_to(shareable))
     if personalized is None:
         return record
     return replace(record, personalized=Figures.of_metrics(personalized, watched).limited_to(shareable))
+
+
+def _is_last_model(state: StudyState, model: Digest) -> bool:
+    """A study that has ended without a final evaluation has last evaluated the model before its head."""
+    entry = state.lineage.last_entry
+    return entry is not None and model in (entry.digest, entry.base)
 
 
 def _find_version(state: StudyState, model: Digest) -> Version | None:

@@ -48,6 +48,10 @@ class RecordHandler(Handler, ABC, Generic[R]):
         """Return the part of a record that a peer may have."""
         return record
 
+    def _is_current(self, start: str, record: R) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether a record describes a study as this node's log has it. No other record is sent."""
+        return True
+
     def _for_archive(self, record: R) -> R:
         """Return the part of a record that an archived study keeps."""
         return record
@@ -74,6 +78,7 @@ class RecordHandler(Handler, ABC, Generic[R]):
         node = self._core.node
         starts = self._core.studies.index.names_by_start
         own = {start: sites[node] for start, sites in self.store.latest.items() if node in sites and start in starts}
+        own = {start: record for start, record in own.items() if self._is_current(start, record)}
 
         # A peer that was down may return from a backup.
         peers = self._consensus.live_peers().intersection(self._mesh.peers)

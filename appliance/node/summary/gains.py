@@ -12,7 +12,15 @@ from appliance.federation.studies.state import StudyState
 from appliance.node.summary.estimates import build_estimate
 from appliance.node.summary.intervals import Interval, auroc_interval, hanley_mcneil_error, proportion_interval
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
-from appliance.node.summary.verdicts import Pair, choose_metric, compare_intervals, describe_verdicts, name_pairs
+from appliance.node.summary.verdicts import (
+    Pair,
+    choose_metric,
+    compare_intervals,
+    describe_start,
+    describe_verdicts,
+    label_model,
+    name_pairs,
+)
 from appliance.protocol.gain_reports import Figures, GainRecord
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk.views.summary import Estimate, Gains, ModelName, ResultSummary, SiteGain, Verdict, metric_key
@@ -20,6 +28,7 @@ from appliance.sdk.views.summary import Estimate, Gains, ModelName, ResultSummar
 _STATE_TEXTS = {
     "pending": "pending",
     "few samples": "too few validation samples to share",
+    "withheld": "withheld, because its figures could reveal a small class at this or another site",
     "other rows": "its data or validation set has changed since the study",
     "failed": "failed; see the log of its trainer",
     "absent": "has not approved the study",
@@ -37,34 +46,34 @@ def with_gains(summary: ResultSummary, state: StudyState, records: Mapping[NodeN
     current = {name: records[name] for name in names if name in records and records[name].ending == ending}
     done = {name: record for name, record in current.items() if record.state == "done"}
     withheld = _find_withheld(summary, state, done)
+    shown = {name: record for name, record in done.items() if name not in withheld}
 
     metrics = [metric_key(study.rounds.watch), "accuracy", "auroc", "loss"]
     metrics = [metric for metric in metrics if metric in summary.metrics]  # a substitute loss is not
-    estimates = {}
-    for name, record in done.items():
-        shown = [metric for metric in metrics if metric == "loss" or name not in withheld]
-        estimates[name] = _estimate_models(record, shown, study.rounds.watch)
+    estimates = {name: _estimate_models(record, metrics, study.rounds.watch) for name, record in shown.items()}
 
     tested = _choose_tested_metric(estimates, study.rounds.monitored_metric)
-    verdicts = {name: _compare(estimates[name], tested) for name in done if name not in withheld}
+    verdicts = {name: _compare(estimates[name], tested) for name in shown}
     sites = []
     for name in names:
-        site = _describe_site(name, state, current.get(name))
+        site = _describe_site(name, state, current.get(name), is_withheld=name in withheld)
         sites.append(replace(site, estimates=estimates.get(name, {}), verdicts=name_pairs(verdicts.get(name, {}))))
 
-    notes: list[str] = []
+    notes = list(describe_start(study.initial))
     if verdicts:
         dependent = [name for name in verdicts if done[name].has_repeated_persons]
-        notes += describe_verdicts(verdicts, tested, dependent=dependent)
+        notes += describe_verdicts(verdicts, tested, dependent=dependent, initial=study.initial)
     if withheld:
         sites_text = format_names(sorted(withheld))
-        notes.append(f"Only the loss is shown for {sites_text}, because other metrics could reveal a small class.")
-    notes += _describe_models(state, sites, done)
+        notes.append(f"The models of {sites_text} are not compared, because even a loss could reveal a small class.")
+    notes += _describe_models(state, sites, shown)
 
     models = {model for by_model in estimates.values() for model in by_model}
     present = {metric for by_model in estimates.values() for each in by_model.values() for metric in each}
     gains = Gains(
-        models={model: model.capitalize() for model in get_args(ModelName) if model in models},
+        models={
+            model: label_model(model, study.initial).capitalize() for model in get_args(ModelName) if model in models
+        },
         metrics={metric: summary.metrics[metric] for metric in metrics if metric in present},
         tested_metric=None if tested is None else tested.name,
         sites=sites,
@@ -86,7 +95,9 @@ def _find_withheld(summary: ResultSummary, state: StudyState, done: Mapping[Node
     return done.keys() - large
 
 
-def _describe_site(name: NodeName, state: StudyState, record: GainRecord | None) -> SiteGain:
+def _describe_site(name: NodeName, state: StudyState, record: GainRecord | None, *, is_withheld: bool) -> SiteGain:
+    if record is not None and is_withheld:
+        return SiteGain(site=name, state="withheld", state_text=_STATE_TEXTS["withheld"], samples=record.samples)
     if record is not None and record.state == "done":
         return SiteGain(site=name, state="done", samples=record.samples, version=record.version)
 
@@ -170,9 +181,13 @@ def _describe_models(state: StudyState, sites: list[SiteGain], done: Mapping[Nod
         )
         for version in sorted(by_version.keys() - {latest}):
             yield f"At {format_names(by_version[version])}, the global model is version {version}."
+    if unpaired := [name for name, record in done.items() if record.version is None]:
+        yield f"The global model is missing at {format_names(unpaired)}, where no evaluation of the last one is stored."
     if any(record.has_local_layers for record in done.values()):
         yield "The global model lacks the tensors of local=, so each site has evaluated it with its own."
     if done and state.study.amends:
         yield f"Training alone used the script of revision {state.study.revision} in all rounds."
     if any(site.state == "pending" for site in sites):
         yield "A site trains alone once the study has finished, in its training hours, while it has no other work."
+        if state.study.initial is not None:
+            yield "A site also waits until its node has received the initial model."

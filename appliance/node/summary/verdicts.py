@@ -11,6 +11,7 @@ Pair = tuple[ModelName, ModelName]
 PAIRS: tuple[Pair, ...] = (("global", "alone"), ("personalized", "alone"), ("personalized", "global"))
 
 _SUBJECTS = {"global": "the global model", "personalized": "the personalized model", "alone": "training alone"}
+_CONTINUED_SUBJECT = "the initial model trained further alone"
 _WORDS = {"better": "better", "worse": "worse", "unclear": "not clearly different"}
 
 
@@ -45,14 +46,35 @@ def name_pairs(verdicts: Mapping[Pair, Verdict]) -> dict[str, Verdict]:
     return {f"{model}_vs_{baseline}": verdict for (model, baseline), verdict in verdicts.items()}
 
 
+def label_model(model: ModelName, initial: str | None) -> str:
+    """Return the heading of a model's column. ``initial`` is that of the study."""
+    if model == "alone" and initial is not None:
+        return "initial + alone"
+    return model
+
+
+def describe_start(initial: str | None) -> Iterator[str]:
+    """Yield what training alone means in a study with ``initial``."""
+    if initial is not None:
+        yield (
+            f'Here, "alone" is the initial model ({initial}), trained further by the site alone. That model may '
+            "already hold the other sites' training, so this does not show what a site would reach without them."
+        )
+
+
 def describe_verdicts(
-    by_site: Mapping[str, Mapping[Pair, Verdict]], tested: MetricSpec | None, *, dependent: list[str]
+    by_site: Mapping[str, Mapping[Pair, Verdict]],
+    tested: MetricSpec | None,
+    *,
+    dependent: list[str],
+    initial: str | None,
 ) -> Iterator[str]:
     """Yield the verdicts as sentences. ``dependent`` has the sites whose samples may overstate the evidence."""
     if tested is None:
         yield "No model is called better: that needs an accuracy, or a classifier's scores."
         return
 
+    subjects = _SUBJECTS if initial is None else _SUBJECTS | {"alone": _CONTINUED_SUBJECT}
     for pair in PAIRS:
         clauses = []
         for verdict, words in _WORDS.items():
@@ -61,7 +83,7 @@ def describe_verdicts(
                 clauses.append(f"{words} at {', '.join(names)}")
         if clauses:
             model, baseline = pair
-            yield f"Compared with {_SUBJECTS[baseline]}, {_SUBJECTS[model]} is {'; '.join(clauses)}."
+            yield f"Compared with {subjects[baseline]}, {subjects[model]} is {'; '.join(clauses)}."
     if dependent:
         yield f"No model is called better at {', '.join(dependent)}, where persons have several samples or are too few."
     yield f"This compares 95 % intervals of the {tested.name}, for independent samples."

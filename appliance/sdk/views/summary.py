@@ -115,15 +115,16 @@ class SiteGain(Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: ``absent`` if the site has not approved the study. With ``other rows``, its data or its validation set
-            has changed since the study. Only ``done`` has estimates.
+            has changed since the study. With ``withheld``, its figures could reveal a small class. Only ``done`` has
+            estimates.
         state_text: for display; empty if the state is ``done``.
-        version: that of the global model; None if the site has evaluated none.
+        version: that of the global model; None if the site has no evaluation of it.
         estimates: by model, and then by the keys of ``Gains.metrics``.
         verdicts: by ``MODEL_vs_BASELINE``. Only disjoint intervals of ``Gains.tested_metric`` give a clear verdict.
     """
 
     site: NodeName
-    state: Literal["pending", "done", "few samples", "other rows", "failed", "absent"]
+    state: Literal["pending", "done", "withheld", "few samples", "other rows", "failed", "absent"]
     state_text: str = ""
     samples: int | None = None
     version: Version | None = None

@@ -104,6 +104,8 @@ class AloneProcess:
         return None
 
     def _may_begin(self, order: AloneOrder) -> bool:
+        if order.awaits_base:
+            return False
         try:
             self._approvals.require(order.study)
         except OperatorError:  # it may be approved again

@@ -157,7 +157,7 @@ def test_one_approval_leads_from_a_common_scaler_to_the_table_despite_kills(tmp_
 
         def has_table():
             gains = cluster["node0"].api.summary("heart").gains
-            return all(each.state == "done" for each in gains.sites)
+            return all(each.state in ("done", "withheld") for each in gains.sites)
 
         until(has_table, "every site has trained alone", within_s=400)
         cluster.run("study", "result", "heart", "--out", "report")
@@ -167,7 +167,7 @@ def test_one_approval_leads_from_a_common_scaler_to_the_table_despite_kills(tmp_
         printed = cluster.invoke("simulate", "heart/train.py", *data, "--alone", "--json", "--", "--epochs", 3).stdout
         simulated, _ = json.JSONDecoder().raw_decode(printed, printed.index("{"))
         expected = {each["name"]: each["alone"] for each in simulated["sites"]}
-        assert {row["site"] for row in alone if row["metric"] == "loss"} == set(sites)
+        assert len({row["site"] for row in alone if row["metric"] == "loss"}) >= 2  # a small class withholds others
         for row in alone:
             assert float(row["value"]) == expected[row["site"]][row["metric"]]
 

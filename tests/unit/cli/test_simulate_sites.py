@@ -188,15 +188,19 @@ def test_a_binary_classifier_is_compared_by_its_auroc_unless_the_study_watches_t
     assert compare_models(site, AUROC) == {("global", "alone"): "better"}
 
 
-def test_the_table_keeps_its_numbers_whole_in_80_columns_with_long_names(capsys):
+@pytest.mark.parametrize("initial", [None, "first.safetensors"])
+def test_the_table_keeps_its_numbers_whole_in_80_columns_and_names_an_initial_model(capsys, initial):
     metrics = Metrics(accuracy=0.5, loss=1234.5678, samples=1234567)
     site = SiteResult(global_model=metrics, alone=metrics, personalized=metrics)
-    simulation_comparison.print_sites({"university-hospital-of-the-northern-province": site}, LOSS, "Results")
+    simulation_comparison.print_sites(
+        {"university-hospital-of-the-northern-province": site}, LOSS, "Results", initial=initial
+    )
 
     printed = capsys.readouterr().out
     assert max(map(len, printed.splitlines())) <= 80, printed
     assert printed.count("1234.5678") == 3
     assert "accuracy   " in printed
+    assert ("initial + alone" in printed) == ("first.safetensors" in printed) == bool(initial)
 
 
 PERSONS_SCRIPT = """\

@@ -41,8 +41,8 @@ def _finished_binary_study(monkeypatch):
     monkeypatch.setattr(gains, "find_outcome", lambda _: "binary")
 
 
-def summarize(summary=SUMMARY, **records):
-    state = SimpleNamespace(study=STUDY, approvals={"a": True, "b": True}, trained_rounds=3)
+def summarize(summary=SUMMARY, study=STUDY, **records):
+    state = SimpleNamespace(study=study, approvals={"a": True, "b": True}, trained_rounds=3)
     return gains.with_gains(summary, state, records)
 
 
@@ -77,11 +77,25 @@ def test_model_with_local_layers_is_the_personalized_one():
     ],
     ids=["small class", "complement", "unknown other sites"],
 )
-def test_site_that_could_reveal_a_small_class_has_only_its_loss(record, summary):
-    site = first_site(record, summary)
+def test_site_that_could_reveal_a_small_class_has_not_even_its_loss(record, summary, capsys):
+    summary = summarize(summary, a=record)
+    table = summary_tables(summary)["gains"]
+    print_summary(summary, is_complete=True)
 
-    assert [list(estimates) for estimates in site.estimates.values()] == [["loss"], ["loss"]]
-    assert not site.verdicts
+    assert table["state"][0] == "withheld"
+    assert not any(table["value"])
+    assert not summary.gains.sites[0].verdicts
+    assert "a: withheld" in capsys.readouterr().out
+
+
+def test_heading_verdict_and_notes_name_the_initial_model():
+    summary = summarize(study=replace(STUDY, initial="study:first"), a=RECORD)
+    start, verdict, *_ = summary_tables(summary)["notes"]["note"]
+
+    assert "Initial" in summary.gains.models["alone"]
+    assert "study:first" in start
+    assert "initial model" in verdict
+    assert "initial" not in str(summarize(a=RECORD).gains).lower()
 
 
 def test_table_and_terminal_name_each_site_without_figures(capsys):

@@ -44,6 +44,15 @@ def test_personal_epochs_come_first(trainer):
     assert not trainer.poll()
 
 
+def test_missing_initial_model_is_awaited_while_other_studies_train_alone(trainer):
+    waiting = replace(ORDER, awaits_base=True)
+    trainer.listed = replace(DUE, orders=[waiting])
+    assert not trainer.poll()
+
+    trainer.listed = replace(DUE, orders=[waiting, ORDER])
+    assert trainer.poll()
+
+
 def test_yields_are_no_failures(trainer):
     for _ in range(4 * MAX_FAILURES):
         trainer.poll()
