@@ -80,13 +80,6 @@ class Approvals:
         """Return whether an operator has approved the study. False if this user can't tell."""
         return os.access(self._path(study.digest), os.F_OK)
 
-    def approved_at(self, study: Study) -> float | None:
-        """Return the wall time of an operator's latest approval of a study; None if there is none."""
-        try:
-            return self._path(study.digest).stat().st_mtime
-        except OSError:
-            return None
-
     def is_refused(self, study: Digest) -> bool:
         """Return whether an operator has refused the study with this digest. False if this user can't tell."""
         return os.access(self._refusal_path(study), os.F_OK)
@@ -149,7 +142,7 @@ class Approvals:
         return os.access(self._path(study).with_suffix(_REPEAT_SUFFIX), os.F_OK)
 
     def allow_difference(self, study: Study, allowed_by: str) -> None:
-        """Let an analysis differ from earlier ones in a few of this site's persons, once. Raises OperatorError."""
+        """Let a study's exact sums differ from earlier ones in a few persons, once. Raises OperatorError."""
         path = self._path(study.digest).with_suffix(_DIFFERENCE_SUFFIX)
         self._write(path, f"{study.name}, allowed by {allowed_by} as {secrets.token_hex(8)}", note="")
 

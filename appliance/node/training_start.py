@@ -11,6 +11,7 @@ from appliance.common.timing import Backoff
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.script_sums import recorded_sums
 from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.variants import find_model_error
 from appliance.node.handlers.operator_requests import RequestHandler
 from appliance.node.handlers.participant_jobs import TrainerStoppedError
 from appliance.node.study_start import StudyStarter
@@ -79,4 +80,7 @@ class TrainingStarter(Handler):
             variant_of=UNSET if original is None else original.digest,
             sums=recorded_sums(state),
         )
-        return replace(model, bundle=deferred.bundle, base=deferred.base)
+        model = replace(model, bundle=deferred.bundle, base=deferred.base)
+        if error := find_model_error(self._core.studies.by_name, state, model):
+            raise OperatorError(error)
+        return model

@@ -113,12 +113,12 @@ class ReviewJob(Job[Readiness], frozen=True):
         )
 
     def _find_earlier_sums(self) -> list[str]:
-        from appliance.trainer.programs.summed_data import find_earlier_sums
+        from appliance.trainer.programs.summed_data import SummedData
 
         data = self.config.data.get(self.study.task.data)
         if not self.study.task.sums or data is None:
             return []
-        return find_earlier_sums(trainer_dir(self.config), self.study, data)
+        return SummedData(trainer_dir(self.config), self.study, data).find_earlier()
 
     def _assess(self) -> "Assessment":
         from appliance.readiness.assessment import Assessment, assess_readiness

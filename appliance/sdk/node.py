@@ -531,7 +531,7 @@ class Node:
             note: A text that all members read.
             allow: The values that variants may give a script's arguments, such as ``{"--lr": [0.1, 0.03]}``.
             allow_difference: Lets one run of this analysis differ from earlier ones in fewer than 10 of this site's
-                persons, whose values all members can then compute.
+                persons, whose values all members can then compute. It also lets ``federated_sum`` sum changed data.
         """
         if variants == 0 and not allow:
             approval.withdraw_variants(self._file, study, note)

@@ -80,7 +80,8 @@ def _parse_allow(_context: click.Context, _parameter: click.Parameter, texts: tu
     "--allow-difference",
     is_flag=True,
     help="Let one run of this analysis differ from earlier ones in fewer than 10 of this site's persons, as after a "
-    "withdrawal. All members can then compute those persons' values.",
+    "withdrawal. All members can then compute those persons' values. For a script with federated_sum, allow "
+    "its sums of changed data.",
 )
 @note_option
 def approve(
@@ -144,6 +145,8 @@ def approve(
     if variants and details.study.privacy.epsilon is None:
         click.echo("Variants are approved only while this site's data is unchanged.")
 
+    if allow_difference and details.view.is_summing:
+        return  # this site's readiness would still show the failure that this permission ends
     if details.view.state != "finished" and details.view.includes(config.node):
         _print_readiness(api, name)
     elif was_finished and not variants and not allow_difference:
@@ -179,6 +182,8 @@ def _describe_amendment(view: StudyView) -> str:
 
 
 def _describe_difference(view: StudyView) -> str:
+    if not view.is_analysis:
+        return "Its script may sum this site's changed data. The totals then reveal the sum of the changed rows."
     text = "One run may differ from earlier analyses in a few of this site's persons, and so reveal their values."
     if view.state == "finished":
         text += f" To repeat the study, delete it (p2pfl-node study delete {view.name}), and start the same file again."

@@ -10,6 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.ids import NodeName, StudyName
+from appliance.federation.studies import variants
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.operator_requests import BeginTraining, StartStudy
 from appliance.protocol.study import RecordedSums
@@ -42,8 +43,9 @@ def recorded_sums(state: StudyState) -> RecordedSums:
     return RecordedSums(digest=state.lineage.models[-1].digest, sites=analysis.sites, count=analysis.sums)
 
 
-def find_begin_error(state: StudyState | None, by: NodeName, change: BeginTraining) -> str:
+def find_begin_error(studies: Mapping[StudyName, StudyState], by: NodeName, change: BeginTraining) -> str:
     """Return why a request to replace a study's analysis by its training is invalid; otherwise an empty string."""
+    state = studies.get(change.name)
     if state is None or state.digest != change.digest:
         return f"the study {change.name} was deleted"
     if not state.awaits_initial_model:
@@ -57,4 +59,6 @@ def find_begin_error(state: StudyState | None, by: NodeName, change: BeginTraini
     )
     if change.first != expected:
         return "the initial model does not have the study's totals, source and code"
+    if error := variants.find_model_error(studies, state, change.first):
+        return error
     return find_initial_error(state.study.as_approved, change.first)

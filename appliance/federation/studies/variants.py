@@ -48,8 +48,23 @@ def find_coverage_error(original: StudyState, site: NodeName, proposer: NodeName
 def _has_same_start(original: StudyState, initial: InitialModel) -> bool:
     if initial.source != original.initial.source:
         return False
+    if initial.base and not initial.sums:  # ``find_model_error`` compares the model that it gives
+        return initial.base == original.initial.base
     # A new network depends on the features and the seed.
     return original.study.initial is None or initial.digest == original.initial.digest
+
+
+def find_model_error(studies: _Studies, state: StudyState, initial: InitialModel) -> str:
+    """Return why the initial model that follows a script's sums is not its original's; otherwise an empty string."""
+    if not initial.base:
+        return ""
+
+    claims = [terms.variant_of for _, terms in sorted(state.progress.terms.items()) if terms.variant_of is not None]
+    for claimed in claims:
+        original = studies.get(claimed.study)
+        if original is None or original.digest != claimed.digest or not _has_same_start(original, initial):
+            return f"its initial model differs from that of {claimed.study}, so it needs ordinary approvals"
+    return ""
 
 
 def find_start_error(studies: _Studies, site: NodeName, start: StartStudy) -> str:

@@ -34,5 +34,6 @@ def describe_changed_data(earlier: Sequence[str]) -> str:
     names = format_names(earlier[:_MAX_NAMED_STUDIES])
     return (
         f"This site's dataset has changed since {names} summed it. The difference between the exact totals is the sum "
-        "of the changed rows: if one person was added, removed or corrected, it reveals that person's values."
+        "of the changed rows: if one person was added, removed or corrected, it reveals that person's values. "
+        "The first sum of the changed data needs study approve --allow-difference."
     )

@@ -30,7 +30,7 @@ from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import describe, find_data
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.dataset_watch import DatasetWatch
-from appliance.trainer.programs.summed_data import record_sum
+from appliance.trainer.programs.summed_data import SummedData
 
 if TYPE_CHECKING:
     from appliance.trainer.tabular.analysis_rows import TableRows
@@ -134,7 +134,7 @@ class AnalysisSession:
         if order.kind == INITIAL_MODEL and contribution.question.error:
             raise OperatorError(f"the analysis {self._study.task.name} fails: {contribution.question.error}")
         if order.kind == ANALYSIS_ROUND and record is None:
-            record_sum(self._directory, self._study, self._data)
+            SummedData(self._directory, self._study, self._data).record()
         if order.kind == ANALYSIS_ROUND:
             self._save_record(order, record, rows)
             rows.history.save()

@@ -19,7 +19,7 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, read_if_exists, state_errors, write_atomically
-from appliance.trainer.programs.summed_data import find_earlier_sums, has_changed_since, record_sum
+from appliance.trainer.programs.summed_data import SummedData
 
 VARIANTS_DIR = "analyses/variants"
 """Relative to the trainer's state directory. Stored files have this path, although they belong to no analysis."""
@@ -95,19 +95,11 @@ class TrainerApprovals:
         if not has_data_of(original):
             raise _not_covered(study, f"the data has changed since {original.name} began")
 
-    def admit_sums(self, study: Study, data: Data) -> None:
-        """Record that a script sums its dataset. If its review would warn, the approval must be newer than the data."""
-        approved_at = self._approvals.approved_at(study)
-        if approved_at is not None and has_changed_since(self._trainer_dir, data, approved_at):
-            earlier = find_earlier_sums(self._trainer_dir, study, data)
-            if earlier:
-                raise OperatorError(
-                    f"the dataset {study.task.data} has changed since this site approved {study.name}, and "
-                    f"{earlier[0]} has summed it before, so the difference between the totals would reveal the change",
-                    remedy=f"review it again (p2pfl-node study show {study.name}), then p2pfl-node study approve "
-                    f"{study.name}",
-                )
-        record_sum(self._trainer_dir, study, data)
+    def admit_sums(self, order: WorkOrder, data: Data) -> None:
+        """Record that a script sums its dataset, and require a permission if that has changed since earlier sums."""
+        permission = self._approvals.read_allowed_difference(order.study)
+        summed = SummedData(self._trainer_dir, order.study, data)
+        summed.admit_script(permission, is_starting=order.kind == INITIAL_MODEL)
 
     def _has_revision(self, study: Study, started_at: float, state: DataState) -> bool:
         recorded = read_if_exists(self._revision_path(study, started_at)) or b"0"

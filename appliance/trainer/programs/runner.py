@@ -152,7 +152,7 @@ class ProgramRunner:
         data = ProgramData(self.directory, order, watch, skipped=own_directories, repeated=repeated)
         self.approvals.admit_program_data(order, data.has_data_of)
         if order.is_summing:
-            self.approvals.admit_sums(study, watch.data)
+            self.approvals.admit_sums(order, watch.data)
         self._charged_failures.on_data(study.digest, order.started_at, data.revision)
         data.report(site)
         return data

@@ -51,7 +51,7 @@ def cluster_with(folder, tables):
         yield cluster
 
 
-def approve(cluster, name, sites):
+def approve(cluster, name, sites, *options):
     """Approve the study or the amendment that node0 has, and return the last site's review."""
     details = cluster["node0"].api.study(name)
     study = details.amended or details.study
@@ -59,7 +59,7 @@ def approve(cluster, name, sites):
         until(lambda site=site: study.digest[7:19] in cluster.invoke("study", "show", name, node=site).stdout, "it")
         until(lambda site=site: not cluster.invoke("study", "code", name, node=site).returncode, "its code")
         review = cluster.run("study", "show", name, node=site)
-        cluster.run("study", "approve", name, "--digest", study.digest, node=site)
+        cluster.run("study", "approve", name, "--digest", study.digest, *options, node=site)
     return review
 
 
@@ -114,7 +114,7 @@ def test_totals_shape_the_model_reach_a_late_site_and_survive_no_change(tmp_path
         approve(cluster, "second", ["node1"])
         until(lambda: "node2" in cluster.view("second").failures, "node2 keeps its changed rows", within_s=120)
         assert cluster.view("second").sums == 0
-        assert "has changed since first" in approve(cluster, "second", ["node2"])
+        assert "has changed since first" in approve(cluster, "second", ["node2"], "--allow-difference")
         waited = cluster.invoke("study", "wait", "second")
         assert waited.returncode == 1
         assert re.findall(r"float\[\d\]", waited.stdout)[-2:] == ["float[2]", "float[1]"]

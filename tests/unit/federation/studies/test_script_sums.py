@@ -11,6 +11,8 @@ from appliance.federation.rounds.automatic_requests import AutoApprover
 from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.runnable import is_runnable
 from appliance.federation.studies.state_machine import Studies
+from appliance.federation.studies.variants import find_model_error
+from appliance.protocol.approval_terms import Original
 from appliance.protocol.model_metadata import MaskedSum
 from appliance.protocol.operator_requests import BeginTraining, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Models, Privacy, Rounds, TaskSettings
@@ -42,9 +44,9 @@ class Log:
         first = InitialModel(Transcript(study.digest).digest, bundle=CODE)
         return self.submit("a", StartStudy(study, replace(first, **fields)))
 
-    def run_sums(self, study, *questions):
+    def run_sums(self, study, *questions, **fields):
         """Approve a study everywhere, and commit its first version and a sum for each question."""
-        assert not self.start(study)
+        assert not self.start(study, **fields)
         for site in study.privacy.sites[1:]:
             assert not self.submit(site, SetApproval(study.name, study.digest, approves=True, note=f"by {site}"))
 
@@ -159,3 +161,20 @@ def test_automatic_approval_judges_the_settings_of_the_training(minimum, approva
     log = Log()
     assert not log.start(replace(STUDY, privacy=Privacy(sites=SITES, min_validation_samples=minimum)))
     assert len(AutoApprover("b", {CODE}, accept_code=True).poll(log.studies, 0.0)) == approvals
+
+
+def test_variant_with_an_initial_file_must_give_the_model_of_its_original():
+    base = compute_digest(b"file")
+    log = Log()
+    study = replace(STUDY, initial="model.safetensors")
+    log.run_sums(study, SUM, END, base=base)
+    assert not log.begin(base=base)
+    assert not log.submit("b", SetApproval("s", study.digest, approves=True, variants=1))
+    assert not log.submit("a", SetStudyState("s", "stop"))
+
+    variant = replace(study, name="v")
+    assert not log.start(variant, base=base)
+    assert not log.submit("b", SetApproval("v", variant.digest, approves=True, variant_of=Original("s", study.digest)))
+    studies = log.studies.by_name
+    assert not find_model_error(studies, studies["v"], log.state.initial)
+    assert find_model_error(studies, studies["v"], replace(log.state.initial, digest=CODE))
