@@ -174,7 +174,8 @@ def test_variant_with_an_initial_file_must_give_the_model_of_its_original():
 
     variant = replace(study, name="v")
     assert not log.start(variant, base=base)
-    assert not log.submit("b", SetApproval("v", variant.digest, approves=True, variant_of=Original("s", study.digest)))
+    original = Original(study="s", digest=study.digest)
+    assert not log.submit("b", SetApproval("v", variant.digest, approves=True, variant_of=original))
     studies = log.studies.by_name
     assert not find_model_error(studies, studies["v"], log.state.initial)
     assert find_model_error(studies, studies["v"], replace(log.state.initial, digest=CODE))
