@@ -217,6 +217,16 @@ def _tensor_size(tensor: TensorLayout) -> int:
     return element_count(tensor) * _DTYPES[tensor.dtype].itemsize
 
 
+def tensor_offsets(layout: ModelLayout, header_bytes: int) -> dict[str, int]:
+    """Return the offset at which ``serialize`` writes each tensor, after a header of this length."""
+    offsets = {}
+    offset = header_bytes
+    for tensor in layout:
+        offsets[tensor.name] = offset
+        offset += _tensor_size(tensor)
+    return offsets
+
+
 def encode_header(layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Return the length prefix and the header, padded to a multiple of 8 bytes to align the tensor data."""
     sized = ((tensor.name, tensor.dtype, tensor.shape, _tensor_size(tensor)) for tensor in layout)
@@ -322,7 +332,7 @@ def read_network_layout(content: Buffer) -> ModelLayout:
 
 def model_layouts(layout: ModelLayout) -> list[ModelLayout]:
     """Return the layouts that a global model of this network can have: one for each kind of optimizer state."""
-    return [_layout_with_state(moments, layout) for moments in _STATES]
+    return [layout_with_state(moments, layout) for moments in _STATES]
 
 
 def parse_model(content: bytes | memoryview, layout: ModelLayout) -> Arrays:
@@ -341,12 +351,13 @@ def network_arrays(model: bytes | memoryview) -> Arrays:
     return {tensor.name: arrays[tensor.name] for tensor in layout}
 
 
-def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:
+def has_state(arrays: Mapping[str, object], moments: tuple[Moment, ...], layout: ModelLayout) -> bool:
     """Return whether a model from ``parse_model`` carries server optimizer state with exactly these moments."""
-    return len(arrays) == len(_layout_with_state(moments, layout))
+    return len(arrays) == len(layout_with_state(moments, layout))
 
 
-def _layout_with_state(moments: tuple[Moment, ...], layout: ModelLayout) -> ModelLayout:
+def layout_with_state(moments: tuple[Moment, ...], layout: ModelLayout) -> ModelLayout:
+    """Return the layout of a global model of this network that carries these moments."""
     tensors = list(layout)
     for moment in moments:
         for tensor in layout:
