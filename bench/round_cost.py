@@ -152,7 +152,7 @@ def measure_sizes(sizes: Sequence[float], options: argparse.Namespace) -> dict[s
             refusal = f"refused: it needs {needed / 1e9:.1f} GB with the reserve, but $TMPDIR has {free / 1e9:.1f} GB"
             cost = Cost(updates=[], elections=0, failure=refusal)
         else:
-            case = Case(mb, nodes=3, keep=2, is_frugal=True)
+            case = Case(mb, nodes=3, keep=2, is_frugal=True, strategy=options.strategy)
             cost = measure(case, Release(), options, options.logs and options.logs / name)
         if cost.total_disk_mb:
             copies = cost.total_disk_mb / mb

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from appliance.common.errors import StateError
 from appliance.common.zero_copy import EMPTY_VIEW
-from appliance.system.files import state_errors
+from appliance.system.files import state_error, state_errors
 
 _LARGE_FILE_BYTES = 64 * 2**20
 
@@ -54,13 +54,15 @@ class FileBuffer:
             raise ValueError("read from a closed buffer")
 
         pieces = []
-        with state_errors("read in", self._directory):
+        try:  # ``state_errors`` would slow down the thousands of reads of a round
             while start < stop:  # Linux reads under 2 GiB at a time
                 piece = os.pread(self._fd, stop - start, start)
                 if not piece:
                     break
                 pieces.append(piece)
                 start += len(piece)
+        except OSError as error:
+            raise state_error("read in", self._directory, error) from error
 
         if start < stop:
             is_deleted = os.fstat(self._fd).st_nlink == 0

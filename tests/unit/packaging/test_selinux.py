@@ -101,3 +101,10 @@ def test_trainer_may_map_weights_in_the_default_code_directory():
 def test_keys_that_a_restore_moves_aside_keep_their_type():
     assert type_of("/etc/p2pfl-node/before-restore/pki/node.key") == "p2pfl_node_key_t"
     assert type_of("/etc/p2pfl-node/node.toml") == "p2pfl_node_conf_t"
+
+
+def test_trainer_may_map_a_passed_model_but_not_open_the_nodes_files():
+    name = type_of("/var/lib/p2pfl-node/models/model.safetensors")
+    [permissions] = re.findall(rf"allow p2pfl_trainer_t {name}:file (.*);", read_rules())
+    assert set(permissions.strip("{}").split()) == {"getattr", "ioctl", "map", "read"}
+    assert "allow p2pfl_trainer_t p2pfl_node_t:fd use;" in read_rules()
