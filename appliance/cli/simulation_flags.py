@@ -12,6 +12,8 @@ from appliance.cli.shared.unit_options import UNIT_PARAMETERS
 from appliance.cli.simulation_sites import Sources, plain_directories
 from appliance.common.errors import OperatorError
 from appliance.common.text_decoding import is_supported_encoding
+from appliance.jobs.simulation.sites import SimulatedSites
+from appliance.jobs.simulation.training_job import has_local_models
 from appliance.local.experiment.plots import is_available
 from appliance.protocol.settings import MIN_UPDATES, StrategyName
 from appliance.protocol.study import Study
@@ -92,15 +94,24 @@ def validate_task_flags(study: Study, strategies: Sequence[StrategyName]) -> Non
         _reject_flags(["python", "node_config"], "needs a study with a bundled script or Flower app")
     if not isinstance(task, Script):
         _reject_flags(["privacy_unit"], f"needs a script or its study, and the task is {study.task.name}")
-        _reject_flags(["alone", "out", "as_json"], f"needs a script or its study, and the task is {study.task.name}")
+        _reject_flags(["out", "as_json"], f"needs a script or its study, and the task is {study.task.name}")
     if study.is_private_script:
         _reject_flags(["alone"], "is for a study without an epsilon, because a site by itself needs no noise")
     if study.is_evaluation_only:
         _reject_flags(["alone"], "has no effect on a study that only evaluates")
     if not study.kind.has_model:
-        _reject_flags(["alpha", "rounds", "strategies"], "has no effect on an analysis")
+        _reject_flags(["alpha", "rounds", "strategies", "alone"], "has no effect on an analysis")
     if study.kind.sums_histograms and any(strategy != "mean" for strategy in strategies):
         raise OperatorError("trees need the mean of the sites' histograms", remedy="remove --strategy")
+
+
+def validate_alone_flag(study: Study, sites: SimulatedSites) -> None:
+    task = task_type(study.task)
+    if isinstance(task, Script) or has_local_models(study, sites):
+        return
+    if task.local_model is None:
+        _reject_flags(["alone"], f"needs a script, or a task with local models, and the task is {study.task.name}")
+    _reject_flags(["alone"], "needs several sites, each with its own --data or --config")
 
 
 def validate_config_flags(files: int, sites: int) -> None:

@@ -129,7 +129,6 @@ def _simulate(study: Study, files: list[Path], seed: int) -> bytes:
         mock.patch.object(SecureRandom, "_uniform", lambda _, count: 1 - noise.random(count)),
         mock.patch.object(SecureRandom, "integers", lambda _, count, bound: slots.integers(bound, size=count)),
         mock.patch.object(Simulation, "run", run_and_keep_model),
-        mock.patch.object(Simulation, "gains", return_value=[]),  # local models take longer than the study
     ):
         _run("simulate", "study.toml", *(f"--data=table:{file}" for file in files))
     [model] = models

@@ -219,7 +219,6 @@ def simulate(task, changes, sites=NODES):
         patch.setattr(SecureRandom, "integers", lambda _, count, bound: noise.integers(bound, size=count))
         patch.setattr(Simulation, "run", recording_run)
         patch.setattr("appliance.jobs.runner.find_boundary", lambda *_: None)  # confinement needs another process
-        patch.setattr(Simulation, "gains", lambda _: [])  # local models take longer than the study
         result = run("simulate", file, *sources, *options)
 
     if result.exit_code:

@@ -22,6 +22,7 @@ from appliance.local.simulation.events import Events
 from appliance.local.simulation.simulation import ScriptEnd, Simulation
 from appliance.local.simulation.site import SiteSetup
 from appliance.local.simulation.site_code import verify_site_code
+from appliance.local.simulation.site_group import FORK_SERVERS
 from appliance.local.simulation.site_result import SiteResult
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metric_noise import Margins, with_margins
@@ -46,8 +47,8 @@ class SimulationResult(Struct, frozen=True):
     Attributes:
         names: the names of the simulated sites.
         personalizing: the sites that train a local model.
-        gains: for each personalizing site, its gain with the last strategy and its number of samples; None if gains
-            do not apply.
+        gains: for each personalizing site, its gain with the last strategy and its number of samples; None unless
+            a task has trained alone.
         sites, last_round: each site's results with the last strategy, and the round that produced that global model.
         has_ended_scripts: whether the code after the script's loop has run.
         shared_epochs: the epochs before a script's personal ones; None if it has none.
@@ -72,7 +73,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
     """Trains a study once with each aggregation. ``rounds`` and ``patience`` override the study's settings.
 
     Attributes:
-        trains_alone: whether each site also trains the script by itself.
+        trains_alone: whether each site also trains by itself: the script, or the task's local model.
         archive: the ZIP file for the sites' working directories, with ``--out``.
     """
 
@@ -121,6 +122,7 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             verify_site_code(study.task, self.sites.configs)
 
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache, contextlib.ExitStack() as stack:
+            stack.enter_context(FORK_SERVERS.running())
             setups = list(site_setups(self.study, self.sites))
             if program is None and self.bundle is not None:
                 # A process imports the bundle once, so all sites need the same directory.
@@ -163,14 +165,12 @@ class SimulationJob(Job[SimulationResult], frozen=True):
                 else:
                     curves[name][trained] = with_margins(study, metrics, len(simulation.names))
 
-        # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
-        has_own_data = len(simulation.names) > 1 and not self.sites.is_partition
-        has_local_model = task_type(study.task).local_model is not None and not study.is_evaluation_only
         gains = None
-        if has_own_data and has_local_model:
-            gains = simulation.gains()
-        if self.trains_alone:
+        if self.trains_alone and task_type(study.task).runs_program:
             _train_alone(simulation, caller)
+        elif self.trains_alone:
+            caller.progress("training the local models")
+            gains = simulation.gains()
 
         return SimulationResult(
             names=simulation.names,
@@ -214,6 +214,13 @@ def _train_alone(simulation: Simulation, caller: Caller) -> None:
     with contextlib.closing(simulation.train_scripts_alone()) as sites:
         for done, _ in enumerate(sites, start=1):
             caller.progress(f"alone: {done} of {total} sites", done, total)
+
+
+def has_local_models(study: Study, sites: SimulatedSites) -> bool:
+    """Return whether the sites of a task can compare the global model with a local-only one."""
+    # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
+    has_own_data = len(sites.names) > 1 and not sites.is_partition
+    return has_own_data and task_type(study.task).local_model is not None and not study.is_evaluation_only
 
 
 def site_setups(study: Study, sites: SimulatedSites) -> Iterator[SiteSetup]:

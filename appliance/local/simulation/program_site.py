@@ -37,6 +37,7 @@ from appliance.trainer.privacy.script_account import ScriptAccount
 from appliance.trainer.programs.bootstrap import start_up_marker
 from appliance.trainer.programs.closed_dataset import find_trial_boundary
 from appliance.trainer.programs.echo import LineEcho
+from appliance.trainer.programs.fork_client import ForkServers
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.script_end import MIN_LIMIT_S
 from appliance.trainer.programs.site_settings import SiteSettings
@@ -68,12 +69,14 @@ class ProgramSite:
         *,
         label: str | None = None,
         uses_terminal: bool = False,
+        fork_servers: ForkServers | None = None,
     ) -> None:
         """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study.
 
         Args:
             label: precedes each line of the program's output. None stands for the site's label.
             uses_terminal: whether the program reads and writes the terminal itself, so that a debugger works.
+            fork_servers: start the script if they can. They must be running.
         """
         if conflict := find_budget_conflict(study, setup.datasets):
             raise OperatorError(conflict)
@@ -87,6 +90,7 @@ class ProgramSite:
         self._name = setup.name
         self._label = setup.label if label is None else label
         self._uses_terminal = uses_terminal
+        self._fork_servers = fork_servers
         self._allows_any_metric = setup.allows_any_metric
         self._notices: dict[str, str] = {}
         self._folder = folder
@@ -324,6 +328,7 @@ class ProgramSite:
     def _start_program(self) -> Program:
         self._program = self._create_program()
         self._program.trial_boundary = self._trial_boundary
+        self._program.fork_servers = self._fork_servers
         self._program.variables[SIMULATION_VARIABLE] = "1"
         echo = None if self._uses_terminal else LineEcho(self._label)
         ledger = ScriptLedger(count=self._account.count, begin=self._account.begin)

@@ -12,11 +12,15 @@ from appliance.common.ids import NodeName
 from appliance.local.simulation import workers
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, SiteTrainer, naming_site
+from appliance.local.simulation.small_trees import is_small_tree_study
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.study_setup.base_model import Producer
 from appliance.trainer.datasets import builtin
+from appliance.trainer.programs.fork_client import ForkServers
 
+FORK_SERVERS = ForkServers()
+"""A caller that runs several groups keeps these ``running``, so that the groups share a script's imports."""
 T = TypeVar("T")
 
 
@@ -52,19 +56,24 @@ class SiteGroup:
         if program is not None:
             return
 
+        datasets = []
+        for setup in setups:
+            with naming_site(setup.label):
+                datasets.append(builtin.find_data(study, setup.datasets))
+
         if needs_new_process or workers.has_working_directory_changed():
             workers.stop_workers()
         self._parallel_sites = workers.count_workers(needs_new_process=needs_new_process)  # 0 means in this process
+        if is_small_tree_study(study, datasets):
+            self._parallel_sites = 0
 
         shards = []
-        for number, setup in enumerate(setups):
+        for number, (setup, data) in enumerate(zip(setups, datasets, strict=True)):
             directory = self.directory / str(number)
             worker = number % self._parallel_sites if self._parallel_sites else None
             self.task_sites[setup.name] = workers.WorkerSite(
                 study=study, setup=setup, directory=directory, producer=producer, worker=worker
             )
-            with naming_site(setup.label):
-                data = builtin.find_data(study, setup.datasets)
             shards.append((data, directory / "data"))
         builtin.prepare_all(shards)
 
@@ -74,9 +83,11 @@ class SiteGroup:
         sites: dict[NodeName, SiteTrainer] = dict(self.task_sites)
         with contextlib.ExitStack() as stack:
             if self._program is not None:
+                stack.enter_context(FORK_SERVERS.running())
                 for number, setup in enumerate(self._setups):
+                    directory = self.directory / str(number)
                     with naming_site(setup.label):
-                        site = ProgramSite(self._study, self._program, setup, self.directory / str(number))
+                        site = ProgramSite(self._study, self._program, setup, directory, fork_servers=FORK_SERVERS)
                     sites[setup.name] = stack.enter_context(site.serving())
                     self.program_sites[setup.name] = site
 

@@ -21,6 +21,7 @@ from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.study_setup.base_model import Producer
+from appliance.system.imports import import_and_freeze
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.programs.environment import task_environment
 
@@ -173,14 +174,13 @@ def _naming_logs(site: WorkerSite) -> Iterator[None]:
 
 
 def _load(site: WorkerSite) -> "TaskSite":
-    from appliance.local.simulation.task_site import TaskSite  # noqa: PLC0415 - only the workers import PyTorch
-
+    task_site = import_and_freeze("appliance.local.simulation.task_site")  # only a process that trains imports PyTorch
     if site.directory in _loaded:
         return _loaded[site.directory]
     if any(directory.parent != site.directory.parent for directory in _loaded):
         _loaded.clear()  # the loaded sites belong to an earlier run
 
-    loaded = TaskSite(site.study, site.setup, site.directory, site.producer)
+    loaded: TaskSite = task_site.TaskSite(site.study, site.setup, site.directory, site.producer)
     if len(_loaded) < MAX_LOADED_SITES:
         _loaded[site.directory] = loaded
     return loaded

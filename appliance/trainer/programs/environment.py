@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import appliance
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.devices import DEVICE_VARIABLE
@@ -22,7 +23,7 @@ from appliance.system.files import state_errors
 from appliance.system.study_seed import SEED_VARIABLE
 from appliance.task_types.registry import task_type
 from appliance.trainer.confinement.working_directory import enter_substitute, find_closed_entries
-from appliance.trainer.programs import bootstrap
+from appliance.trainer.programs import bootstrap, site_customization
 from appliance.trainer.programs.links import create_links
 
 if TYPE_CHECKING:
@@ -110,6 +111,15 @@ def program_environment(study: Study, site: "SiteSettings", code: Path, scratch:
     if site.machine.device == "cpu":
         environment["CUDA_VISIBLE_DEVICES"] = ""
     return environment
+
+
+def link_packages(directory: Path) -> None:
+    """Create a program's ``PYTHONPATH``: this project's packages without their libraries, which are for this Python."""
+    installed = Path(appliance.__file__).parents[1]
+    directory.mkdir()
+    for package in ("appliance", "p2pfl_node"):
+        (directory / package).symlink_to(installed / package)
+    (directory / "sitecustomize.py").symlink_to(site_customization.__file__)
 
 
 def find_task_dataset(study: Study, datasets: Mapping[str, Data]) -> Data | None:

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 from typing import IO
 
-import appliance
 from appliance.common.errors import CODE_FAILED, ENVIRONMENT_FAILED
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
@@ -30,8 +29,9 @@ from appliance.trainer.programs.closed_dataset import close_boundary, without_pa
 from appliance.trainer.programs.copy_on_write import describe_shared_files
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL, find_descendants
 from appliance.trainer.programs.echo import Echo
-from appliance.trainer.programs.environment import program_environment
+from appliance.trainer.programs.environment import link_packages, program_environment
 from appliance.trainer.programs.failures import Failure
+from appliance.trainer.programs.fork_client import ForkedProcess, ForkServers
 from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
@@ -78,10 +78,12 @@ class Program:
         self.boundary = site.boundary
         self.trial_boundary: Boundary | None = None
         """Confines a private script that has no ``boundary``, because the process that starts it is confined."""
+        self.fork_servers: ForkServers | None = None
+        """Only a simulation sets them, because it starts one script many times."""
         self.may_restart = site.machine.restart_hung
         self._bundle = bundle
         self._site = site
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._log: OutputLog | None = None
         self._server: UnitServer | None = None
         self._channel: ScriptChannel | None = None
@@ -172,7 +174,8 @@ class Program:
         with state_errors("read", self._code):
             shared_files = describe_shared_files(self._code / name for name in self.study.task.files)
         environment[site_customization.SHARED_FILES_VARIABLE] = shared_files
-        self._link_packages()
+        with state_errors("write", self.scratch):
+            link_packages(self.scratch / "lib")
 
         if boundary is not None:
             boundary = boundary.with_directory(self._directory.path)
@@ -184,7 +187,9 @@ class Program:
             if task_type(self.study.task).script_arguments is not None:
                 reserved = [workspace / name for name in links]
                 copy_missing(self._code, workspace, reserved)  # for relative paths, as in ``--config train.yaml``
-            self._process = launch.spawn(
+            may_fork = boundary is None and not self.study.is_private_script
+            forked = self._fork(arguments, environment, workspace, output) if may_fork else None
+            self._process = forked or launch.spawn(
                 boundary,
                 command,
                 environment,
@@ -198,15 +203,22 @@ class Program:
                 process_group=None if uses_terminal else 0,
             )
 
-    def _link_packages(self) -> None:
-        """Provide this project's packages without their libraries, which are compiled for this Python."""
-        installed = Path(appliance.__file__).parents[1]
-        links = self.scratch / "lib"
-        with state_errors("write", self.scratch):
-            links.mkdir()
-            for package in ("appliance", "p2pfl_node"):
-                (links / package).symlink_to(installed / package)
-            (links / "sitecustomize.py").symlink_to(site_customization.__file__)
+    def _fork(
+        self, arguments: list[object], environment: dict[str, str], workspace: Path, output: IO[bytes] | int | None
+    ) -> ForkedProcess | None:
+        """Return None unless the program is a script of this Python that writes to a pipe, and may be forked."""
+        if self.fork_servers is None or self._channel is None or self._site.python != sys.executable:
+            return None
+        if output is None or isinstance(output, int):
+            return None
+        return self.fork_servers.start(
+            self._code,
+            [str(argument) for argument in arguments],
+            environment,
+            directory=workspace,
+            output=output.fileno(),
+            channel=self._channel.script_end.fileno(),
+        )
 
     def wait(self, timeout_s: float | None) -> int | None:
         """Return the exit status, which is negative for a signal, or None if the program is still running."""

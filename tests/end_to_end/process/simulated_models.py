@@ -34,7 +34,6 @@ def assert_simulation_equals_cluster(cluster, name) -> str:
     with (
         mock.patch("appliance.jobs.runner.find_boundary", return_value=None),  # confinement needs another process
         mock.patch.object(simulation, "SimulatedLog", create_log),
-        mock.patch.object(simulation.Simulation, "gains", return_value=[]),  # it would take longer than the study
     ):
         output = run(cluster, "simulate", cluster.work_dir / f"{name}.toml", *config_options(cluster))
     cluster.wait_state(name, "finished")

@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import re
+import runpy
 import tomllib
 from pathlib import Path
 from unittest import mock
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from appliance.analysis.result import decode_tables
 from appliance.analysis.run import run_locally
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.jobs.simulation import analysis_job
 from appliance.local.simulation import workers
 from appliance.protocol.settings import Data
@@ -89,6 +91,9 @@ def cluster(tmp_path_factory):
 
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
         patch.setenv("PYTHONPATH", str(folder / "python"), prepend=os.pathsep)
+        for name in ("_uniform", "integers"):  # small trees train in this process
+            patch.setattr(SecureRandom, name, getattr(SecureRandom, name))
+        runpy.run_path(str(folder / "python" / "sitecustomize.py"))
         patch.setattr(workers, "count_cores", lambda: 2)
         workers.stop_workers()
         stack.callback(workers.stop_workers)

@@ -92,7 +92,7 @@ def test_strategies_are_compared_round_by_round(tmp_path: Path) -> None:
     assert numbers[0][1] == numbers[0][2] < 0.3 < numbers[3][1]
 
 
-def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_path: Path) -> None:
+def test_simulate_reports_benefit_of_federation_per_site_only_with_alone(banks: list[Data], tmp_path: Path) -> None:
     text = "\n".join(
         [
             'name = "loans"\n[task]\nname = "tabular"\n[task.options]\nlabel = "paid"\nclasses = ["no", "yes"]',
@@ -101,7 +101,11 @@ def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_
     )
     (tmp_path / "few.csv").write_text("\n".join((tmp_path / "bank0.csv").read_text().splitlines()[:11]))
     tables = [*(bank.path for bank in banks), tmp_path / "few.csv"]
-    result = _run(tmp_path, text, *(word for table in tables for word in ("--data", f"table:{table}")))
+    sites = [f"--data=table:{table}" for table in tables]
+    with mock.patch.object(Simulation, "gains", side_effect=AssertionError("nobody has asked for local models")):
+        assert "--alone" in _run(tmp_path, text, *sites).stdout
+
+    result = _run(tmp_path, text, *sites, "--alone")
     assert result.exit_code == 0, result.output
     title, headings, _, *rows = result.stdout.partition("\n\n")[2].splitlines()
     assert title == "Benefit of federation per site: accuracy on its own validation set"
@@ -136,6 +140,7 @@ def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: 
         ('name = "a"\n[task]\nname = "tabular"', [], "task.options: "),
         ('name = "a"\nprivacy.exchange = "sum"\ndelivery.compression = "int8"', ["--sites", "33"], "too narrow"),
         ('name = "A"', [], "name: "),
+        ('name = "a"', ["--alone"], "--alone needs several sites"),
         ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "--data can be repeated only with one kind"),
         ('name = "a"\ninitial = "m"\n[rounds]\nlast = 0', [], "initial: "),
     ],

@@ -25,7 +25,6 @@ SHARDS = ("--sites=3", "--data=table:t.csv")
 CONFIGS = tuple(f"--config=c/node{number}/node.toml" for number in range(3))
 TASKS = Path(__file__).parents[2] / "end_to_end" / "process" / "tasks"
 SEALED = 'privacy.exchange = "sealed"'
-GAINS = Simulation.gains
 SCRIPT = """\
 import pathlib
 import numpy as np
@@ -43,7 +42,6 @@ def _table(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("P2PFL_CONFIG", raising=False)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.setattr(Simulation, "gains", lambda _: [])
     rows = np.random.default_rng(0).normal(size=(600, 2))
     Path("t.csv").write_text("a,b,y\n" + "".join(f"{a:.3f},{b:.3f},{int(a * b > 0)}\n" for a, b in rows))
     with joblib.parallel_config("sequential"):
@@ -313,12 +311,11 @@ def test_config_whose_data_is_not_used_is_named(monkeypatch):
 
 
 @pytest.mark.usefixtures("nodes")
-def test_gains_name_their_strategy_and_omit_a_site_without_personalization(monkeypatch):
-    monkeypatch.setattr(Simulation, "gains", GAINS)
+def test_gains_name_their_strategy_and_omit_a_site_without_personalization():
     configure(0, "trainer", "personalization = false")
     write(last=1)
 
-    gains = simulate(*CONFIGS[:2], "--strategy=mean", "--strategy=fedavgm").partition("Benefit")[2]
+    gains = simulate(*CONFIGS[:2], "--strategy=mean", "--strategy=fedavgm", "--alone").partition("Benefit")[2]
     assert "fedavgm" in gains
     assert "node1 " in gains
     assert "node0 " not in gains

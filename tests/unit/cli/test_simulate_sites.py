@@ -157,7 +157,7 @@ def test_an_archive_that_expands_is_rejected():
         simulation_directory._unpack_workspaces(Path("sites.zip"), Path("sites"))
 
 
-@pytest.mark.parametrize("flag", ["--alone", "--out=out", "--json"])
+@pytest.mark.parametrize("flag", ["--out=out", "--json"])
 def test_a_built_in_task_rejects_the_options_of_a_script(flag):
     Path("s.toml").write_text('name = "s"\n')
     assert flag.partition("=")[0] in simulate("s.toml", flag, status=1).stderr

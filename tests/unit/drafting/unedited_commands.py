@@ -54,7 +54,6 @@ def run_paths(folder: Path, label: str, rounds: int = 0) -> dict[str, Output]:
     with (
         contextlib.chdir(folder),
         mock.patch.object(new_drafter, "fetch_descriptions", read_descriptions),
-        mock.patch.object(Simulation, "gains", return_value=None),  # the sites' local models are not measured
         mock.patch.object(Simulation, "run", autospec=True, side_effect=Simulation.run) as simulations,
     ):
         run_commands(["init", "sites", *(f"--data=table:site{site}.csv" for site in range(3))])
