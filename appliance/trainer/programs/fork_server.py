@@ -6,6 +6,7 @@ Each message on that socket is a JSON value. The server first sends the names of
 a ``ForkRequest`` with a process ID, and a process ID with that process's exit status, or null while it runs.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -93,6 +94,7 @@ def _become_program(request: ForkRequest, descriptors: list[int]) -> None:
         os.dup2(channel, request["channel"])
         os.close(channel)
 
+    atexit.register(gc.unfreeze)  # otherwise an extension module may report its objects as leaked
     os.chdir(request["directory"])
     os.environ.update(request["variables"])
     sys.argv[1:] = request["arguments"]

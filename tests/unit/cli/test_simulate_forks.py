@@ -83,13 +83,14 @@ def read(run, site, name):
 def test_forked_scripts_give_the_model_and_see_the_process_that_new_ones_do(monkeypatch):
     output = simulate("--out=forked")
     monkeypatch.setattr(fork_client, "find_preloads", lambda *_: ())
-    simulate("--out=new", "--rounds=2")
+    new_output = simulate("--out=new", "--rounds=2")
 
     assert Path("forked/model.safetensors").read_bytes() == Path("new/model.safetensors").read_bytes()
     for site in "ab":
         assert (read("forked", site, "is_forked"), read("new", site, "is_forked")) == ("True", "False")
         assert json.loads(read("forked", site, "facts.json")) == json.loads(read("new", site, "facts.json"))
         assert f"{site} | the end of {site}" in output
+        assert output.count(f"{site} | ") == new_output.count(f"{site} | ")
     assert read("forked", "a", "secret") != read("forked", "b", "secret")
 
 
