@@ -39,7 +39,6 @@ The design of Behera et al., as ansible/inventory.paper deploys it:
 
 @click.command(
     cls=Command,
-    short_help="Demonstrate leader failover on a local cluster.",
     examples={
         "See a cluster survive the loss of its leader": "p2pfl-node demo",
         "Run the paper's design": "p2pfl-node demo --paper",

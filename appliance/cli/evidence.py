@@ -27,7 +27,6 @@ _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do n
 
 @click.command(
     cls=Command,
-    short_help="Export a study's signed audit trail.",
     examples={
         "Write survival-evidence.json, with the totals of the analysis": "p2pfl-node evidence survival --totals",
         "As an auditor, verify that file and recompute the result": (

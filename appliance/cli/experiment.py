@@ -40,7 +40,6 @@ out_option = click.option(
 
 @click.group(
     cls=Group,
-    short_help="Reproduce the paper's experiments on a local cluster.",
     examples={"Measure ten failovers": "p2pfl-node experiment failover --kills 10 --out results"},
 )
 def experiment() -> None:

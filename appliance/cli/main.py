@@ -1,6 +1,6 @@
 """Entry point of the CLI. Commands are imported lazily, which reduces the node's memory use."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -14,27 +14,34 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.jobs.missing_modules import describe_missing_module
 from appliance.system.imports import import_and_freeze
 
+
+class _Entry(NamedTuple):
+    """A command's module, and its line in ``--help``, which therefore imports no command."""
+
+    module: str
+    summary: str
+
+
 _COMMANDS = {
-    "init": "init",
-    "run": "run",
-    "trainer": "trainer",
-    "status": "status",
-    "check": "check.command",
-    "reload": "run",
-    "resign": "status",
-    "study": "study.command",
-    "member": "member.command",
-    "model": "model.command",
-    "evidence": "evidence",
-    "backup": "backup",
-    "restore": "backup",
-    "data": "data",
-    "simulate": "simulate",
-    "demo": "demo",
-    "experiment": "experiment",
-    "pki": "pki",
+    "init": _Entry("init", "Generate a cluster: keys, configuration and data."),
+    "run": _Entry("run", "Run the node in the foreground."),
+    "trainer": _Entry("trainer", "Run only the trainer (run starts one by default)."),
+    "status": _Entry("status", "Show the status of the node and the cluster."),
+    "check": _Entry("check.command", "Validate the configuration, or dry-run a study."),
+    "reload": _Entry("run", "Reload the node's configuration."),
+    "resign": _Entry("status", "Transfer leadership to another node."),
+    "study": _Entry("study.command", "Start, approve, inspect and control studies."),
+    "member": _Entry("member.command", "Found a cluster, and manage its membership."),
+    "model": _Entry("model.command", "List, export, apply, compare and roll back models."),
+    "evidence": _Entry("evidence", "Export a study's signed audit trail."),
+    "backup": _Entry("backup", "Back up this site's node while it runs."),
+    "restore": _Entry("backup", "Restore a backup on a stopped node or a new machine."),
+    "data": _Entry("data", "Inspect tables, and describe them to the other sites."),
+    "simulate": _Entry("simulate", "Simulate a study or a script with many sites on this machine."),
+    "demo": _Entry("demo", "Demonstrate leader failover on a local cluster."),
+    "experiment": _Entry("experiment", "Reproduce the paper's experiments on a local cluster."),
+    "pki": _Entry("pki", "Manage the CA and node certificates."),
 }
-"""Maps each command to its module."""
 
 
 class _LazyGroup(Group):
@@ -46,9 +53,14 @@ class _LazyGroup(Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - override
         if cmd_name not in _COMMANDS:
             return None
-        module = import_and_freeze(f"appliance.cli.{_COMMANDS[cmd_name]}")
+        entry = _COMMANDS[cmd_name]
+        module = import_and_freeze(f"appliance.cli.{entry.module}")
         command: click.Command = getattr(module, cmd_name)
+        command.short_help = entry.summary
         return command
+
+    def _rows(self, ctx: click.Context) -> dict[str, tuple[str, str]]:  # noqa: ARG002 - override
+        return {name: (name, entry.summary) for name, entry in _COMMANDS.items()}
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Help texts always show ``p2pfl-node`` as the program name, even under ``python -m``."""

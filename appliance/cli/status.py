@@ -50,7 +50,6 @@ _NODE_STATE_STYLES = {"missing": "red", PLANNED_ABSENCE: "dim"}
 
 @click.command(
     cls=Command,
-    short_help="Show the status of the node and the cluster.",
     examples={"Watch the cluster while it trains": "p2pfl-node status --watch"},
 )
 @config_option
@@ -368,7 +367,6 @@ def _add_rows(grid: Table, heading: str, texts: Iterable[str]) -> None:
 
 @click.command(
     cls=Command,
-    short_help="Transfer leadership to another node.",
     examples={"Let another node lead": "p2pfl-node resign"},
 )
 @config_option

@@ -48,7 +48,6 @@ NICENESS = 5
 
 @click.command(
     cls=Command,
-    short_help="Run only the trainer (run starts one by default).",
     examples={"Train for a node that runs with --no-trainer": "p2pfl-node trainer --config my-cluster/node0/node.toml"},
 )
 @click.option(

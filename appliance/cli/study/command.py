@@ -92,7 +92,6 @@ checked_name_argument = click.argument("name", metavar="NAME", required=False)
         traceback_command,
         wait,
     ],
-    short_help="Start, approve, inspect and control studies.",
     sections=[
         Section(title="Write and start a study (analysts)", names=["new", "propose", "start", "amend"]),
         Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),

@@ -4,6 +4,8 @@ import asyncio
 import io
 import logging
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -86,6 +88,13 @@ def test_every_command_and_option_has_help(path: tuple[str, ...]) -> None:
     assert command.help
     for parameter in command.params:
         assert not isinstance(parameter, click.Option) or parameter.help, f"{path}: {parameter.name} has no help"
+
+
+def test_help_imports_no_command():
+    command = [sys.executable, "-X", "importtime", "-m", "p2pfl_node", "--help"]
+    process = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "simulate" in process.stdout
+    assert not re.search(r"\| +(numpy|rich|aiohttp)$", process.stderr, re.MULTILINE)
 
 
 def test_documented_commands_exist() -> None:
