@@ -16,6 +16,7 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.common.frames import FIELDS_VARIABLE
 from appliance.config.config import DEFAULT_PATH
+from appliance.sdk.kept_process import Outcome, run_in_kept_process
 from appliance.system.installation import PACKAGED_COMMAND, is_packaged_code
 
 _ERROR_PREFIX = "\nError: "
@@ -35,7 +36,8 @@ def run_command(config: Path, command: str, arguments: Sequence[object], options
     Raises:
         OperatorError: the command has failed.
     """
-    return pipe_command(config, command, arguments, options, content=b"").decode(errors="replace")
+    words = _format_words(config, command, arguments, options)
+    return _run(config, command, words)
 
 
 def run_script_command(
@@ -59,31 +61,45 @@ def run_script_command(
     words = [*command.split(), *map(str, paths), *_format_options(options)]
     if script_arguments is not None:
         words += ["--", *map(str, script_arguments)]
-    return _run(config, command, words, content=b"").decode(errors="replace")
+    return _run(config, command, words)
 
 
 def pipe_command(
     config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object], content: bytes
 ) -> bytes:
-    """Like ``run_command``, with ``content`` as standard input."""
-    words = [*command.split(), f"--config={config}", *_format_options(options), "--", *map(str, arguments)]
-    return _run(config, command, words, content)
+    """Like ``run_command``, with ``content`` as standard input, and in a process that stays for the next call."""
+    words = _format_words(config, command, arguments, options)
+    outcome = run_in_kept_process(_find_program(config), words, _variables(config), content)
+    return _read_output(command, outcome)
 
 
-def _run(config: Path, command: str, words: Sequence[str], content: bytes) -> bytes:
-    environment = os.environ | {FIELDS_VARIABLE: "1", "P2PFL_CONFIG": str(config)}
+def _format_words(config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object]) -> list[str]:
+    return [*command.split(), f"--config={config}", *_format_options(options), "--", *map(str, arguments)]
+
+
+def _variables(config: Path) -> dict[str, str]:
+    return {FIELDS_VARIABLE: "1", "P2PFL_CONFIG": str(config)}
+
+
+def _run(config: Path, command: str, words: Sequence[str]) -> str:
+    environment = os.environ | _variables(config)
     process = subprocess.run(  # noqa: S603 - this product's own command, without a shell
-        [*_find_program(config), *words], input=content, env=environment, capture_output=True, check=False
+        [*_find_program(config), *words], input=b"", env=environment, capture_output=True, check=False
     )
-    stderr = process.stderr.decode(errors="replace")
-    if process.returncode == 0:
+    outcome = Outcome(status=process.returncode, stdout=process.stdout, stderr=process.stderr)
+    return _read_output(command, outcome).decode(errors="replace")
+
+
+def _read_output(command: str, outcome: Outcome) -> bytes:
+    stderr = outcome.stderr.decode(errors="replace")
+    if outcome.status == 0:
         _log_notes(stderr)
-        return process.stdout
+        return outcome.stdout
 
     notes, _, error = f"\n{stderr}".rpartition(_ERROR_PREFIX)
     if not notes.startswith("\nUsage: "):
         _log_notes(notes)
-    raise OperatorError(error.strip() or f"p2pfl-node {command} ended with the status {process.returncode}")
+    raise OperatorError(error.strip() or f"p2pfl-node {command} ended with the status {outcome.status}")
 
 
 def _find_program(config: Path) -> list[str]:

@@ -678,6 +678,9 @@ class Node:
         predictions = node.predict("risk", pandas.read_csv("patients.csv"))
         ```
 
+        The first call starts a process, which makes further calls fast. It ends with your program, or after ten idle
+        minutes. For root on an installed node, each call starts the trainer's sandbox, and takes some seconds.
+
         Args:
             study: The study's name.
             table: A DataFrame or a path. DataFrames need pandas and PyArrow, and a named index counts as a column.

@@ -3,7 +3,9 @@
 import asyncio
 import csv
 import json
+import os
 import re
+import shutil
 import warnings
 from functools import partial
 from pathlib import Path
@@ -19,11 +21,13 @@ from click.testing import CliRunner, Result
 from torch import nn
 
 from appliance.cli.main import main
+from appliance.common.errors import OperatorError
 from appliance.common.ids import Version, compute_digest
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.summary.performance import build_performance
 from appliance.protocol.settings import Data, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.sdk import kept_process
 from appliance.sdk.node import Node
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import LineageEntry
@@ -251,6 +255,53 @@ def local_model(folder: Path, loans: FakeNode) -> LocalModelRecord:
     record = LocalModelRecord(study, model=model, parts={loans.entries[1].digest: EnsembleWeights(0.9, [0.0, 0.0])})
     files.put(record)
     return record
+
+
+@pytest.fixture(autouse=True)
+def _no_kept_process():
+    yield
+    kept_process.stop_kept_processes()
+
+
+async def test_further_predictions_share_a_process_and_keep_no_answer(folder, loans, local_model):
+    predict = partial(Node(folder / "node.toml").predict, "digits", pd.DataFrame({"income": [3]}), version=1)
+
+    async with served(loans, folder / "state"):
+        personalized = await asyncio.to_thread(predict)
+        [process] = kept_process._idle
+        shutil.rmtree(folder / "state" / "trainer")
+        common = await asyncio.to_thread(predict)
+        assert kept_process._idle == [process]
+
+        loans.details = []
+        with pytest.raises(OperatorError, match="digits"):
+            await asyncio.to_thread(predict)
+
+    assert [*personalized.repaid_yes, *common.repaid_yes] == pytest.approx([0.1, 1], abs=1e-3)
+
+
+@pytest.mark.release
+async def test_prediction_follows_a_new_directory_and_umask_and_survives_its_process(
+    folder, loans, tmp_path, monkeypatch
+):
+    predict = partial(Node(folder / "node.toml").predict, "digits", pd.DataFrame({"income": [3]}), version=1)
+
+    async with served(loans, folder / "state"):
+        await asyncio.to_thread(predict)
+        kept_process._idle[0]._process.kill()
+        await asyncio.to_thread(predict)
+
+        monkeypatch.chdir(tmp_path)
+        await asyncio.to_thread(predict, out="moved.csv")
+        umask = os.umask(0o077)
+        try:
+            await asyncio.to_thread(predict, out="private.csv")
+        finally:
+            os.umask(umask)
+
+    assert (tmp_path / "moved.csv").exists()
+    assert (tmp_path / "private.csv").stat().st_mode & 0o077 == 0
+    assert len(kept_process._idle) == 1
 
 
 @pytest.mark.release

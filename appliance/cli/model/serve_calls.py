@@ -1,0 +1,48 @@
+"""The process that ``Node.predict`` keeps between its calls; see ``appliance.sdk.kept_process``."""
+
+import contextlib
+import os
+import sys
+import traceback
+from multiprocessing.connection import Connection
+
+import click
+import msgspec
+
+from appliance.cli.shared.help_layout import Command
+from appliance.cli.shared.options import PROGRAM
+from appliance.sdk.kept_process import Call, Outcome
+
+IDLE_TIMEOUT_S = 600.0
+
+
+@click.command(name="serve-calls", cls=Command, hidden=True)
+@click.pass_context
+def serve_calls(context: click.Context) -> None:
+    """For Node: run the commands that arrive on standard input, which is a socket."""
+    program = context.find_root().command
+    connection = Connection(os.dup(sys.stdin.fileno()))
+    with connection, contextlib.suppress(EOFError, ConnectionError):
+        while connection.poll(IDLE_TIMEOUT_S):
+            _serve_call(program, connection)
+
+
+def _serve_call(program: click.Command, connection: Connection) -> None:
+    call = msgspec.msgpack.decode(connection.recv_bytes(), type=Call)
+    connection.send_bytes(b"accepted")
+    outcome = _run(program, call)
+    connection.send_bytes(msgspec.msgpack.encode(outcome))
+
+
+def _run(program: click.Command, call: Call) -> Outcome:
+    from click.testing import CliRunner  # noqa: PLC0415 - slow to import
+
+    words = list(map(os.fsdecode, call.words))
+    variables = {name: os.fsdecode(value) for name, value in call.variables.items()}
+    result = CliRunner().invoke(program, words, input=call.stdin, env=variables, prog_name=PROGRAM)
+
+    stderr = result.stderr_bytes
+    if result.exception is not None and not isinstance(result.exception, SystemExit):
+        lines = traceback.format_exception(result.exception)
+        stderr += "".join(lines).encode(errors="replace")
+    return Outcome(status=result.exit_code, stdout=result.stdout_bytes, stderr=stderr)

@@ -1,0 +1,136 @@
+"""Keeps a command's process between the calls of ``Node``, because importing PyTorch takes seconds.
+
+Each call runs the whole command, so it reads the configuration, asks the node and chooses its sandbox anew.
+"""
+
+import atexit
+import contextlib
+import multiprocessing
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+COMMAND = ("model", "serve-calls")
+_STOP_TIMEOUT_S = 10.0
+_CREDENTIALS = re.compile(rb"^(?:Pid|Uid|Gid|Groups|Umask):.*", re.MULTILINE)
+
+
+class Call(msgspec.Struct, frozen=True):
+    """A command's arguments, further environment variables and standard input."""
+
+    words: list[bytes]
+    variables: dict[str, bytes]
+    stdin: bytes
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """A command's exit status and output."""
+
+    status: int
+    stdout: bytes = b""
+    stderr: bytes = b""
+
+
+class _KeptProcess:
+    """A process that runs one call at a time. ``inherited`` is what it has taken from this process."""
+
+    def __init__(self, program: Sequence[str], inherited: object) -> None:
+        self.inherited = inherited
+        self._connection, other_end = multiprocessing.Pipe()
+        with other_end:
+            # In its own session, it survives a notebook's interrupt of another cell.
+            self._process = subprocess.Popen(  # noqa: S603 - this product's own command, without a shell
+                [*program, *COMMAND], stdin=other_end.fileno(), stdout=subprocess.DEVNULL, start_new_session=True
+            )
+
+    def offer(self, request: bytes) -> bool:
+        """Send a call, and return whether the process has accepted it. It ends when it has been idle for long."""
+        try:
+            self._connection.send_bytes(request)
+            self._connection.recv_bytes()
+        except (EOFError, ConnectionError):
+            return False
+        return True
+
+    def await_outcome(self) -> Outcome:
+        try:
+            reply = self._connection.recv_bytes()
+        except (EOFError, OSError):
+            return Outcome(status=self._process.wait() or 1)
+        return msgspec.msgpack.decode(reply, type=Outcome)
+
+    def stop(self, signal_number: int = signal.SIGTERM) -> None:
+        self._connection.close()
+        self._process.send_signal(signal_number)
+        try:
+            self._process.wait(_STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+
+_idle: list[_KeptProcess] = []
+
+
+def run_in_kept_process(
+    program: Sequence[str], words: Sequence[str], variables: Mapping[str, str], content: bytes
+) -> Outcome:
+    """Run a command that runs no code of a study. Calls from several threads get a process each."""
+    encoded_variables = {name: os.fsencode(value) for name, value in variables.items()}
+    call = Call(words=list(map(os.fsencode, words)), variables=encoded_variables, stdin=content)
+    request = msgspec.msgpack.encode(call)
+    inherited = _find_inherited(program)
+
+    for process in _take_idle():
+        with _interrupting(process):
+            if process.inherited == inherited and process.offer(request):
+                return _finish(process)
+        process.stop()
+
+    process = _KeptProcess(program, inherited)
+    with _interrupting(process):
+        process.offer(request)
+        return _finish(process)
+
+
+@atexit.register
+def stop_kept_processes() -> None:
+    for process in _take_idle():
+        process.stop()
+
+
+def _find_inherited(program: Sequence[str]) -> object:
+    """Return what a new process would inherit. A kept process is used only while that stays the same."""
+    credentials = _CREDENTIALS.findall(Path("/proc/self/status").read_bytes())
+    directory = Path("/proc/self/cwd")
+    return program, credentials, directory.readlink(), directory.stat().st_ino, dict(os.environ)
+
+
+def _take_idle() -> Iterator[_KeptProcess]:
+    with contextlib.suppress(IndexError):
+        while True:
+            yield _idle.pop()
+
+
+@contextlib.contextmanager
+def _interrupting(process: _KeptProcess) -> Iterator[None]:
+    """Pass an interrupt on, so that the command removes its unfinished file."""
+    try:
+        yield
+    except BaseException:
+        process.stop(signal.SIGINT)
+        raise
+
+
+def _finish(process: _KeptProcess) -> Outcome:
+    outcome = process.await_outcome()
+    if outcome.status == 0:
+        _idle.append(process)
+    else:  # the cause may be the process's own state, such as its release after an upgrade
+        process.stop()
+    return outcome
