@@ -7,12 +7,12 @@ import click
 from appliance import __version__
 from appliance.cli.cpu_check import check_cpu
 from appliance.cli.shared.help_layout import Group, Section
+from appliance.cli.shared.lazy_commands import LazyCommands
 from appliance.cli.shared.options import PROGRAM
 from appliance.cli.shared.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.jobs.missing_modules import describe_missing_module
-from appliance.system.imports import import_and_freeze
 
 
 class _Entry(NamedTuple):
@@ -44,19 +44,13 @@ _COMMANDS = {
 }
 
 
-class _LazyGroup(Group):
-    """Imports commands on demand, and reports an OperatorError as one line with exit status 1, without a traceback."""
+class _Program(Group):
+    """The group of all commands. It reports an OperatorError as one line with exit status 1, without a traceback."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - override
-        return list(_COMMANDS)
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - override
-        if cmd_name not in _COMMANDS:
-            return None
-        entry = _COMMANDS[cmd_name]
-        module = import_and_freeze(f"appliance.cli.{entry.module}")
-        command: click.Command = getattr(module, cmd_name)
-        command.short_help = entry.summary
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        command = super().get_command(ctx, cmd_name)
+        if command is not None:
+            command.short_help = _COMMANDS[cmd_name].summary
         return command
 
     def _rows(self, ctx: click.Context) -> dict[str, tuple[str, str]]:  # noqa: ARG002 - override
@@ -81,7 +75,8 @@ class _LazyGroup(Group):
 
 
 @click.group(
-    cls=_LazyGroup,
+    cls=_Program,
+    commands=LazyCommands({name: f"{entry.module}:{name}" for name, entry in _COMMANDS.items()}),
     context_settings={"help_option_names": ["-h", "--help"]},
     examples={
         "See a cluster train on this machine, and survive the loss of its leader": "p2pfl-node demo",

@@ -5,11 +5,8 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.member.changes import add, remove, update
-from appliance.cli.member.create import create
-from appliance.cli.member.founding import export, found, join
-from appliance.cli.member.recover import recover
 from appliance.cli.shared.help_layout import Group, Section
+from appliance.cli.shared.lazy_commands import LazyCommands
 from appliance.cli.shared.member_options import echo_wrapped
 from appliance.cli.shared.options import config_option
 from appliance.common.ids import NodeName
@@ -24,7 +21,18 @@ from appliance.sdk.views.members import MembersView
 
 @click.group(
     cls=Group,
-    commands=[create, found, join, export, add, remove, update, recover],
+    commands=LazyCommands(
+        {
+            "create": "member.create:create",
+            "found": "member.founding:found",
+            "join": "member.founding:join",
+            "export": "member.founding:export",
+            "add": "member.changes:add",
+            "remove": "member.changes:remove",
+            "update": "member.changes:update",
+            "recover": "member.recover:recover",
+        }
+    ),
     sections=[
         Section(title="Found a cluster, in this order", names=["create", "found", "join"]),
         Section(title="See and change the members", names=["list", "add", "export", "update", "remove"]),

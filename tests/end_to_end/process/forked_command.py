@@ -21,9 +21,9 @@ PROGRAM = [sys.executable, "-m", "appliance.cli.main"]
 NODE_MODULES = (
     "appliance.cli.run",
     "appliance.cli.status",
-    "appliance.cli.member.command",
-    "appliance.cli.model.command",
-    "appliance.cli.study.command",
+    *(f"appliance.cli.member.{name}" for name in ("changes", "command", "founding")),
+    *(f"appliance.cli.model.{name}" for name in ("command", "export", "predict")),
+    *(f"appliance.cli.study.{name}" for name in ("approve", "control", "listing", "new", "result", "start")),
     "appliance.node.process",
 )
 TRAINER_MODULES = (

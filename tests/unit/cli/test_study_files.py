@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from appliance.cli import status as status_module
 from appliance.cli.main import main
-from appliance.cli.study import command
+from appliance.cli.study import control
 from appliance.common.errors import DiskFullError, OperatorError
 from appliance.common.problems.cluster import LOW_DISK
 from appliance.jobs import study_files_job
@@ -63,7 +63,7 @@ def test_delete_names_the_workspace_and_the_caches_and_a_command_that_works(site
     api = SimpleNamespace(
         studies=lambda **_: [details], members=lambda: SimpleNamespace(record=None), submit_request=lambda _: None
     )
-    monkeypatch.setattr(command, "NodeApi", lambda _: api)
+    monkeypatch.setattr(control, "NodeApi", lambda _: api)
     result = site.run("study", "delete", "loans", "--yes")
     listed = sizes(result.output)
     assert listed.keys() == {site.workspace, site.rows, site.models}
