@@ -15,10 +15,14 @@ from appliance.cli.study.new_options import NewOptions, validate_options
 MAX_UNGROUPED = 8
 
 
+def _visible(group):
+    return [name for name in group.list_commands(None) if not group.get_command(None, name).hidden]
+
+
 def _walk(command, path):
     yield path, command
     if isinstance(command, click.Group):
-        for name in command.list_commands(None):
+        for name in _visible(command):
             yield from _walk(command.get_command(None, name), f"{path} {name}")
 
 
@@ -46,7 +50,7 @@ def _entries(command):
     options = [each for each in command.params if isinstance(each, click.Option)]
     names = [option.opts[0] for option in options if not option.hidden]
     if isinstance(command, click.Group):
-        names += command.list_commands(None)
+        names += _visible(command)
     return names
 
 
