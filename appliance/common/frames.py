@@ -15,6 +15,11 @@ FIELDS_VARIABLE = "P2PFL_RESULT_FIELDS"
 """``Node`` sets it to ask a command for the fields of its result."""
 
 
+def command_variables(config: str) -> dict[str, str]:
+    """Return the environment variables of a command that ``Node`` runs."""
+    return {FIELDS_VARIABLE: "1", "P2PFL_CONFIG": config}
+
+
 def encode_frame(frame: Any) -> bytes:
     """Encode a frame's columns, and the levels of its index that have a name of their own. Raises OperatorError."""
     pandas = sys.modules.get("pandas")

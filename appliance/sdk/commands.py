@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.common.frames import FIELDS_VARIABLE
+from appliance.common.frames import command_variables
 from appliance.config.config import DEFAULT_PATH
-from appliance.sdk.kept_process import Outcome, run_in_kept_process
+from appliance.sdk.prediction_process import Outcome, run_prediction
 from appliance.system.installation import PACKAGED_COMMAND, is_packaged_code
 
 _ERROR_PREFIX = "\nError: "
@@ -36,7 +36,7 @@ def run_command(config: Path, command: str, arguments: Sequence[object], options
     Raises:
         OperatorError: the command has failed.
     """
-    words = _format_words(config, command, arguments, options)
+    words = [*command.split(), *_format_arguments(config, arguments, options)]
     return _run(config, command, words)
 
 
@@ -64,25 +64,21 @@ def run_script_command(
     return _run(config, command, words)
 
 
-def pipe_command(
-    config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object], content: bytes
+def run_predict_command(
+    config: Path, arguments: Sequence[object], options: Mapping[str, object], content: bytes
 ) -> bytes:
-    """Like ``run_command``, with ``content`` as standard input, and in a process that stays for the next call."""
-    words = _format_words(config, command, arguments, options)
-    outcome = run_in_kept_process(_find_program(config), words, _variables(config), content)
-    return _read_output(command, outcome)
+    """Like ``run_command``, for ``model predict`` with ``content`` as standard input. Further calls are fast."""
+    words = _format_arguments(config, arguments, options)
+    outcome = run_prediction(_find_program(config), config, words, content)
+    return _read_output("model predict", outcome)
 
 
-def _format_words(config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object]) -> list[str]:
-    return [*command.split(), f"--config={config}", *_format_options(options), "--", *map(str, arguments)]
-
-
-def _variables(config: Path) -> dict[str, str]:
-    return {FIELDS_VARIABLE: "1", "P2PFL_CONFIG": str(config)}
+def _format_arguments(config: Path, arguments: Sequence[object], options: Mapping[str, object]) -> list[str]:
+    return [f"--config={config}", *_format_options(options), "--", *map(str, arguments)]
 
 
 def _run(config: Path, command: str, words: Sequence[str]) -> str:
-    environment = os.environ | _variables(config)
+    environment = os.environ | command_variables(str(config))
     process = subprocess.run(  # noqa: S603 - this product's own command, without a shell
         [*_find_program(config), *words], input=b"", env=environment, capture_output=True, check=False
     )

@@ -29,7 +29,7 @@ from appliance.protocol.study import Study
 from appliance.sdk import approval, proposals
 from appliance.sdk.amendments import find_decision_subject
 from appliance.sdk.client import NodeApi
-from appliance.sdk.commands import pipe_command, run_command, run_script_command
+from appliance.sdk.commands import run_command, run_predict_command, run_script_command
 from appliance.sdk.compare.builder import build_comparison, select_studies
 from appliance.sdk.compare.rows import comparison_rows
 from appliance.sdk.compared_results import fetch_compared_result
@@ -700,7 +700,7 @@ class Node:
         target = "the predictions" if out is None else out
         options = {"study": study, "out": target, "frame_in": is_frame, "frame_out": out is None, **options}
 
-        output = pipe_command(self._file, "model predict", [version, source], options, content)
+        output = run_predict_command(self._file, [version, source], options, content)
         printed, _, encoded = output.partition(FRAME_SEPARATOR)
         summary, _, encoded_fields = printed.partition(FIELDS_SEPARATOR)
         text = summary.decode(errors="replace").strip()

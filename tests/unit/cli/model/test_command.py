@@ -27,7 +27,7 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.summary.performance import build_performance
 from appliance.protocol.settings import Data, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk import kept_process
+from appliance.sdk import prediction_process
 from appliance.sdk.node import Node
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import LineageEntry
@@ -260,7 +260,7 @@ def local_model(folder: Path, loans: FakeNode) -> LocalModelRecord:
 @pytest.fixture(autouse=True)
 def _no_kept_process():
     yield
-    kept_process.stop_kept_processes()
+    prediction_process.stop_idle_processes()
 
 
 async def test_further_predictions_share_a_process_and_keep_no_answer(folder, loans, local_model):
@@ -268,10 +268,10 @@ async def test_further_predictions_share_a_process_and_keep_no_answer(folder, lo
 
     async with served(loans, folder / "state"):
         personalized = await asyncio.to_thread(predict)
-        [process] = kept_process._idle
+        [process] = prediction_process._idle
         shutil.rmtree(folder / "state" / "trainer")
         common = await asyncio.to_thread(predict)
-        assert kept_process._idle == [process]
+        assert prediction_process._idle == [process]
 
         loans.details = []
         with pytest.raises(OperatorError, match="digits"):
@@ -288,7 +288,7 @@ async def test_prediction_follows_a_new_directory_and_umask_and_survives_its_pro
 
     async with served(loans, folder / "state"):
         await asyncio.to_thread(predict)
-        kept_process._idle[0]._process.kill()
+        prediction_process._idle[0]._process.kill()
         await asyncio.to_thread(predict)
 
         monkeypatch.chdir(tmp_path)
@@ -301,7 +301,7 @@ async def test_prediction_follows_a_new_directory_and_umask_and_survives_its_pro
 
     assert (tmp_path / "moved.csv").exists()
     assert (tmp_path / "private.csv").stat().st_mode & 0o077 == 0
-    assert len(kept_process._idle) == 1
+    assert len(prediction_process._idle) == 1
 
 
 @pytest.mark.release

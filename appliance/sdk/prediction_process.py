@@ -1,4 +1,4 @@
-"""Keeps a command's process between the calls of ``Node``, because importing PyTorch takes seconds.
+"""Keeps the process of ``model predict`` between the calls of ``Node``, because importing PyTorch takes seconds.
 
 Each call runs the whole command, so it reads the configuration, asks the node and chooses its sandbox anew.
 """
@@ -10,21 +10,21 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
 
-COMMAND = ("model", "serve-calls")
+COMMAND = ("model", "serve-predictions")
 _STOP_TIMEOUT_S = 10.0
 _CREDENTIALS = re.compile(rb"^(?:Pid|Uid|Gid|Groups|Umask):.*", re.MULTILINE)
 
 
 class Call(msgspec.Struct, frozen=True):
-    """A command's arguments, further environment variables and standard input."""
+    """The node's configuration file, and the arguments and standard input of ``model predict``."""
 
+    config: bytes
     words: list[bytes]
-    variables: dict[str, bytes]
     stdin: bytes
 
 
@@ -36,7 +36,7 @@ class Outcome(msgspec.Struct, frozen=True):
     stderr: bytes = b""
 
 
-class _KeptProcess:
+class _Process:
     """A process that runs one call at a time. ``inherited`` is what it has taken from this process."""
 
     def __init__(self, program: Sequence[str], inherited: object) -> None:
@@ -74,15 +74,12 @@ class _KeptProcess:
             self._process.wait()
 
 
-_idle: list[_KeptProcess] = []
+_idle: list[_Process] = []
 
 
-def run_in_kept_process(
-    program: Sequence[str], words: Sequence[str], variables: Mapping[str, str], content: bytes
-) -> Outcome:
-    """Run a command that runs no code of a study. Calls from several threads get a process each."""
-    encoded_variables = {name: os.fsencode(value) for name, value in variables.items()}
-    call = Call(words=list(map(os.fsencode, words)), variables=encoded_variables, stdin=content)
+def run_prediction(program: Sequence[str], config: Path, words: Sequence[str], content: bytes) -> Outcome:
+    """Run ``model predict`` with these arguments. Calls from several threads get a process each."""
+    call = Call(config=os.fsencode(config), words=list(map(os.fsencode, words)), stdin=content)
     request = msgspec.msgpack.encode(call)
     inherited = _find_inherited(program)
 
@@ -92,14 +89,14 @@ def run_in_kept_process(
                 return _finish(process)
         process.stop()
 
-    process = _KeptProcess(program, inherited)
+    process = _Process(program, inherited)
     with _interrupting(process):
         process.offer(request)
         return _finish(process)
 
 
 @atexit.register
-def stop_kept_processes() -> None:
+def stop_idle_processes() -> None:
     for process in _take_idle():
         process.stop()
 
@@ -111,14 +108,14 @@ def _find_inherited(program: Sequence[str]) -> object:
     return program, credentials, directory.readlink(), directory.stat().st_ino, dict(os.environ)
 
 
-def _take_idle() -> Iterator[_KeptProcess]:
+def _take_idle() -> Iterator[_Process]:
     with contextlib.suppress(IndexError):
         while True:
             yield _idle.pop()
 
 
 @contextlib.contextmanager
-def _interrupting(process: _KeptProcess) -> Iterator[None]:
+def _interrupting(process: _Process) -> Iterator[None]:
     """Pass an interrupt on, so that the command removes its unfinished file."""
     try:
         yield
@@ -127,7 +124,7 @@ def _interrupting(process: _KeptProcess) -> Iterator[None]:
         raise
 
 
-def _finish(process: _KeptProcess) -> Outcome:
+def _finish(process: _Process) -> Outcome:
     outcome = process.await_outcome()
     if outcome.status == 0:
         _idle.append(process)

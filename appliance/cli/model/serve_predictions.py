@@ -1,4 +1,4 @@
-"""The process that ``Node.predict`` keeps between its calls; see ``appliance.sdk.kept_process``."""
+"""The process that ``Node.predict`` keeps between its calls; see ``appliance.sdk.prediction_process``."""
 
 import contextlib
 import os
@@ -11,15 +11,16 @@ import msgspec
 
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import PROGRAM
-from appliance.sdk.kept_process import Call, Outcome
+from appliance.common.frames import command_variables
+from appliance.sdk.prediction_process import Call, Outcome
 
 IDLE_TIMEOUT_S = 600.0
 
 
-@click.command(name="serve-calls", cls=Command, hidden=True)
+@click.command(name="serve-predictions", cls=Command, hidden=True)
 @click.pass_context
-def serve_calls(context: click.Context) -> None:
-    """For Node: run the commands that arrive on standard input, which is a socket."""
+def serve_predictions(context: click.Context) -> None:
+    """For Node: run model predict for each call that arrives on standard input, which is a socket."""
     program = context.find_root().command
     connection = Connection(os.dup(sys.stdin.fileno()))
     with connection, contextlib.suppress(EOFError, ConnectionError):
@@ -37,8 +38,9 @@ def _serve_call(program: click.Command, connection: Connection) -> None:
 def _run(program: click.Command, call: Call) -> Outcome:
     from click.testing import CliRunner  # noqa: PLC0415 - slow to import
 
-    words = list(map(os.fsdecode, call.words))
-    variables = {name: os.fsdecode(value) for name, value in call.variables.items()}
+    # A call names no command and no variable, so a rule of sudo for this command grants nothing else.
+    words = ["model", "predict", *map(os.fsdecode, call.words)]
+    variables = command_variables(os.fsdecode(call.config))
     result = CliRunner().invoke(program, words, input=call.stdin, env=variables, prog_name=PROGRAM)
 
     stderr = result.stderr_bytes
