@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName, Version
 from appliance.common.zero_copy import Buffer
 from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.config.config import Config
@@ -130,7 +130,9 @@ class Backend:
     async def prepare_finished_studies(self) -> None:
         await self._monitor.prepare_finished_studies()
 
-    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+    def lineage(
+        self, newest: int = 0, study: StudyName | None = None, version: Version | None = None
+    ) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
 
         Raises OperatorError if the study does not exist.
@@ -138,7 +140,9 @@ class Backend:
         item = self._find_archived(study)
         if item is not None:
             origin = self._archived_origin(item)
-            entries = lineage_view(item.state, origin, stored=item.models.digests(), limit=newest, evaluation=None)
+            entries = lineage_view(
+                item.state, origin, stored=item.models.digests(), limit=newest, evaluation=None, version=version
+            )
             return [msgspec.structs.replace(entry, study=study) for entry in entries]
 
         if study in self._proposals.listed():
@@ -150,7 +154,9 @@ class Backend:
         name = state.study.name
         evaluation = self._services.participant_jobs.evaluations.get(name)
         origins = displayed_origins(self._core.studies, [name])
-        return lineage_view(state, origins[name], stored=self._core.stored, limit=newest, evaluation=evaluation)
+        return lineage_view(
+            state, origins[name], stored=self._core.stored, limit=newest, evaluation=evaluation, version=version
+        )
 
     async def site_curves(self, study: StudyName | None = None) -> list[RecordedRound]:
         state = self._get_state(study)

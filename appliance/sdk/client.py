@@ -157,7 +157,9 @@ class NodeApi:
             view = self.study(study, archived=True).view
             version = resolve_alias(version, view)
 
-        for entry in self.lineage(study):
+        query = {"version": version} if study is None else {"version": version, "study": study}
+        content = self.get("/v1/lineage?" + urllib.parse.urlencode(query))
+        for entry in _lineage_decoder.decode(content):
             if entry.version == version:
                 return entry
         raise OperatorError(f"version {version} is not in the lineage", remedy="see p2pfl-node model list")

@@ -639,7 +639,8 @@ class Node:
         if version is None:
             version = "latest" if view.best is None else "best"
 
-        entry = self._api.lineage_entry(version, study)
+        number = resolve_alias(version, view) if isinstance(version, str) else version
+        entry = self._api.lineage_entry(number, study)
         if isinstance(version, str) and view.data.selection_warning:
             log.warning("%s: %s", view.name, view.data.selection_warning)
         log.info("loading %s", describe_version(version, entry))

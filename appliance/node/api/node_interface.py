@@ -8,7 +8,7 @@ from aiohttp import web
 
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import NodeGoneError, error_headers
-from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName, Version
 from appliance.common.zero_copy import Buffer
 from appliance.node.api.site_curves import RecordedRound
 from appliance.node.status.finished_studies import FinishedStudies
@@ -39,11 +39,13 @@ class NodeBackend(Protocol):
     async def prepare_finished_studies(self) -> None:
         """Fill the cache that ``status``, ``studies`` and ``finished_studies`` would otherwise fill in one piece."""
 
-    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+    def lineage(
+        self, newest: int = 0, study: StudyName | None = None, version: Version | None = None
+    ) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study.
 
-        ``newest`` limits the result to that many recent models; 0 returns all. Raises OperatorError for an unknown
-        study.
+        ``newest`` limits the result to that many recent models; 0 returns all. ``version`` limits it to that model.
+        Raises OperatorError for an unknown study.
         """
 
     async def site_curves(self, study: StudyName | None = None) -> list[RecordedRound]:

@@ -13,6 +13,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from appliance.analysis.display.tables import encode_display
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError, error_headers
+from appliance.common.ids import Version
 from appliance.node.api.console import console_routes
 from appliance.node.api.curves import encode_curves, lacks_site_results, lineage_since
 from appliance.node.api.importance import encode_importance
@@ -29,22 +30,31 @@ _MAX_VERSION_DIGITS = 18
 _MAX_COMPARED_STUDIES = 8
 
 
+def _read_version(request: web.Request, name: str) -> Version | None:
+    """Return a parameter of the query; None if it is absent."""
+    text = request.query.get(name)
+    if text is None:
+        return None
+    if not text.isdecimal() or len(text) > _MAX_VERSION_DIGITS:
+        raise web.HTTPBadRequest(text=f"{name} must be a version number\n")
+    return int(text)
+
+
 def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) -> list[web.RouteDef]:
     """Return the read-only routes. ``is_public`` is false for the Unix socket; see ``public_status``."""
 
     async def lineage(request: web.Request) -> web.Response:
+        version = _read_version(request, "version")
         with on_operator_error(web.HTTPNotFound):
-            entries = backend.node.lineage(study=request.query.get("study"))
+            entries = backend.node.lineage(study=request.query.get("study"), version=version)
             return json_response(msgspec.json.encode(entries))
 
     async def curves(request: web.Request) -> web.Response:
-        since = request.query.get("since", "0")
-        if not since.isdecimal() or len(since) > _MAX_VERSION_DIGITS:
-            return web.Response(status=400, text="since must be a version number\n")
+        since = _read_version(request, "since") or 0
         study = request.query.get("study")
         recorded = []
         with on_operator_error(web.HTTPNotFound):
-            entries = lineage_since(backend.node, study, int(since))
+            entries = lineage_since(backend.node, study, since)
             if lacks_site_results(entries):  # so an open console does not read the file again in each round
                 recorded = await backend.node.site_curves(study)
 

@@ -7,7 +7,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import SITE_ABSENCE_TEXTS
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, Version
 from appliance.federation.storage.evaluations import LocalEvaluation
 from appliance.federation.studies.provenance import epsilon_note
 from appliance.federation.studies.state import Origin, StudyState
@@ -98,9 +98,18 @@ def local_evaluation_view(state: StudyState | None, evaluation: LocalEvaluation 
 
 
 def lineage_view(
-    state: StudyState, origin: Origin, stored: Collection[Digest], limit: int, evaluation: LocalEvaluation | None
+    state: StudyState,
+    origin: Origin,
+    stored: Collection[Digest],
+    limit: int,
+    evaluation: LocalEvaluation | None,
+    *,
+    version: Version | None = None,
 ) -> list[LineageEntry]:
-    """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
+    """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all.
+
+    With ``version``, return only that one of them.
+    """
     if state.study.is_summing:
         return []
 
@@ -111,6 +120,8 @@ def lineage_view(
     if has_model:
         newest_rounds = islice(state.study_rounds(), len(models))
         study_rounds = dict(newest_rounds)
+    if version is not None:
+        models = [model for model in models if model.version == version]
 
     def entry(model: GlobalModel) -> LineageEntry:
         metrics = state.lineage.get_metrics(model.version)

@@ -321,7 +321,7 @@ def metrics() -> dict[str, list[str]]:
 
             return FinishedStudies(names=(), views={})
 
-        def lineage(self, newest: int = 0, study: str | None = None) -> list[Any]:
+        def lineage(self, newest: int = 0, study: str | None = None, version=None) -> list[Any]:
             return [samples["GET /v1/lineage []"]]
 
         def members(self) -> Any:

@@ -96,7 +96,7 @@ def node_with(status: Status, models: int = scenes.MODELS) -> FakeNode:
 
 
 class _SharedLineageNode(FakeNode):
-    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+    def lineage(self, newest: int = 0, study: StudyName | None = None, version=None) -> list[LineageEntry]:
         has_model = any(each.model and study in (None, each.name) for each in self.state.studies)
         return self.entries[-newest:] if has_model else []
 

@@ -37,7 +37,7 @@ class StudiesNode(FakeNode):
         self.entries, self.events = [], scenes.events()
         self.lineage_reads: list[int] = []
 
-    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+    def lineage(self, newest: int = 0, study: StudyName | None = None, version=None) -> list[LineageEntry]:
         entries = [each for each in self.entries if each.study == (study or self.state.study)][-newest:]
         self.lineage_reads.append(len(entries))
         return entries

@@ -132,7 +132,7 @@ class FakeNode:
             self._finished = FinishedStudies(names=names, views=views)
         return self._finished
 
-    def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
+    def lineage(self, newest: int = 0, study: StudyName | None = None, version=None) -> list[LineageEntry]:
         self._require_study(study)
         return [msgspec.structs.replace(each, here=each.digest in self.bytes) for each in self.entries[-newest:]]
 

@@ -225,6 +225,7 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8 for each row", 2.2941)
     [origin] = find_origins(core.studies.by_name).values()
     assert [entry.epsilon_spent for entry in lineage_view(state, origin, (), 0, None)] == [None, 2.2941]
+    assert [entry.epsilon_spent for entry in lineage_view(state, origin, (), 0, None, version=0)] == [None]
 
 
 def test_study_view_names_sites_without_approval() -> None:
