@@ -109,8 +109,8 @@ _TABLE = "--data table --label died --yes --no-group"
 _NEW_COX = f"study new cox {_TABLE} --template statistics --time days --event 1 --term c0 --term x0 --term x1 --term x2"
 
 
-def _plain_script(*arguments: str, until: str = "") -> Program:
-    code = f"import runpy, sys; sys.argv += {list(arguments)}; runpy.run_path('src/train.py')"
+def _plain_script(*arguments: str, until: str = "", source: str = "src") -> Program:
+    code = f"import runpy, sys; sys.argv += {list(arguments)}; runpy.run_path('{source}/train.py')"
     return Program(code, until)
 
 
@@ -118,9 +118,9 @@ def _plain_trees(count: int) -> Program:
     return Program(_READ_ALL + _FEATURES + _FIT_TREES.replace("TREES", str(count)))
 
 
-def _new_script(name: str, *, rounds: int = 5, arguments: str = "") -> Command:
+def _new_script(name: str, *, rounds: int = 5, source: str = "src") -> Command:
     options = f"--data table --yes --all-sites --rounds {rounds}"
-    return Command(f"study new {name} src/train.py {options} -- HERE/began/{name} {arguments}")
+    return Command(f"study new {name} {source}/train.py {options} -- HERE/began/{name}")
 
 
 def _view(line: str, route: str) -> Case:
@@ -209,8 +209,8 @@ CASES = (
         "study, script with federated_sum",
         Command("study start scaled.toml --wait"),
         "PyTorch",
-        _plain_script("began/plain", "5", "--scale"),
-        before=(_new_script("scaled", arguments="--scale"),),
+        _plain_script("began/plain", "5", source="scaled"),
+        before=(_new_script("scaled", source="scaled"),),
     ),
     Case(
         "study amend, to the first step",

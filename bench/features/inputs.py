@@ -25,12 +25,7 @@ files = sorted(Path().glob("site?.csv")) if is_plain else [os.environ["P2PFL_DAT
 frame = pd.concat(map(pd.read_csv, files))
 x = torch.tensor(frame.filter(regex="^x").to_numpy("float32"))
 y = torch.tensor(frame.died.to_numpy())
-sums = {"count": torch.tensor(len(x)), "total": x.sum(0)}
-if "--scale" in sys.argv and not is_plain:
-    from p2pfl_node import federated_sum
-    sums = federated_sum(**sums)
-if "--scale" in sys.argv:
-    x -= (sums["total"] / sums["count"]).float()
+# scaler
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(x.shape[1], 96), nn.ReLU(), nn.Linear(96, 2))
@@ -53,18 +48,26 @@ for _ in epochs:
         optimizer.step()
 """
 """Its first argument is a file that it creates before each epoch. Without a site, it trains on the pooled rows."""
+_SCALER = """\
+sums = {"count": torch.tensor(len(x)), "total": x.sum(0)}
+if not is_plain:
+    from p2pfl_node import federated_sum
+    sums = federated_sum(**sums)
+x -= (sums["total"] / sums["count"]).float()
+"""
 
 
 def write_inputs(directory: Path, scale: int) -> None:
-    """Write ``siteN.csv``, ``imagesN`` and ``src/train.py``, and create ``began`` for the script's files."""
+    """Write ``siteN.csv``, ``imagesN``, ``src/train.py`` and ``scaled/train.py``, and create ``began``."""
     rng = np.random.default_rng(scale)
     for site in range(SITES):
         _make_table(rng, _ROWS * scale).to_csv(directory / f"site{site}.csv", index=False)
         _write_images(rng, directory / f"images{site}", _IMAGES * scale)
 
     (directory / "began").mkdir()
-    (directory / "src").mkdir()
-    (directory / "src" / "train.py").write_text(SCRIPT)
+    for name, text in {"src": SCRIPT, "scaled": SCRIPT.replace("# scaler", _SCALER)}.items():
+        (directory / name).mkdir()
+        (directory / name / "train.py").write_text(text)
 
 
 def _make_table(rng: np.random.Generator, rows: int) -> pd.DataFrame:
