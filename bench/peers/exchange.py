@@ -6,7 +6,7 @@ All run one after the other on the loopback interface of the benchmark's own nam
 aggregation and TLS, NVFlare its FedAvg recipe and mutual TLS, and Flower ``start_server`` without TLS. The first run
 installs NVFlare and Flower into virtual environments in ``.bench/``.
 
-Prints JSON. The ratios compare each release with NVFlare, and its node with the baseline's.
+Prints JSON. The ratios compare each run with NVFlare, and its node or server with the baseline's.
 """
 
 import argparse
@@ -105,7 +105,7 @@ def measure(programs: Programs, deployment: Deployment, rounds: int, timeout_s: 
 
 
 def ratios(key: str, costs: Mapping[str, Cost]) -> dict[str, float]:
-    """Return a release's ratios of CPU time, except those whose reference was not measured."""
+    """Return a run's ratios of CPU time, except those whose reference was not measured."""
     cost = costs[key]
     found = {}
     if "nvflare" in costs:
@@ -142,7 +142,7 @@ def _run(options: argparse.Namespace) -> None:
             costs[key] = measure(programs, deployment, options.rounds, options.timeout)
 
     output = {key: asdict(cost) for key, cost in costs.items()}
-    for key in releases:
+    for key in costs:
         output[key] |= ratios(key, costs)
     output["processor"] = {"sha_extensions": has_sha_extensions(Path("/proc/cpuinfo").read_text())}
     print(json.dumps(output, indent=2))

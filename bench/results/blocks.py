@@ -75,6 +75,7 @@ PEERS = {
 }
 EXCHANGES = {
     "current": "p2pfl-node",
+    "baseline": "p2pfl-node, baseline",
     "nvflare": f"NVFlare {servers.NVFLARE_VERSION}",
     "flower": f"Flower {flower.VERSION}, `start_server`",
 }
@@ -322,12 +323,17 @@ BLOCKS: Mapping[str, str] = {
         "{virtual_rounds[40 current round_trips]:.0f} sequential round trips, so latency matters for small models."
     ),
     "sealed_memory": (
-        'With `exchange = "sealed"`, memory grows with the model: a node peaks at {sealed_memory[peak_mb]:,.0f} MB '
-        "for a model of 400 MB."
+        'With `exchange = "sealed"`, memory grows with the model: a node peaks at '
+        "{sealed_memory[current peak_mb]:,.0f} MB for a model of 400 MB."
     ),
     "optimizer_memory": (
-        "So it does with a server optimizer. With `fedadam` and a model of 100 MB, a node peaks at "
-        "{optimizer_memory[peak_mb]:,.0f} MB, and a round takes {optimizer_memory[round_s]:.0f} s."
+        "With `fedadam` and a model of 100 MB, a node peaks at {optimizer_memory[current peak_mb]:,.0f} MB, and a "
+        "round takes {optimizer_memory[current round_s]:.1f} s. The baseline needs "
+        "{optimizer_memory[baseline peak_mb]:,.0f} MB and {optimizer_memory[baseline round_s]:.1f} s."
+    ),
+    "optimizer_size": (
+        "With `fedadam` and a model of 1 GB, which is 3 GB with the optimizer's state, a node peaks at "
+        "{optimizer_size[1000 peak_mb]:,.0f} MB, and a round takes {optimizer_size[1000 round_s]:.0f} s."
     ),
     "scaling": _table(
         ("Nodes", "Seconds per round", "CPU seconds per node and round", "MB per node and round"),
@@ -407,6 +413,7 @@ BLOCKS: Mapping[str, str] = {
         (
             "",
             "CPU seconds per round, all processes",
+            "Ratio to NVFlare",
             "CPU seconds, busiest machine",
             "Peak memory of a node or the server, MB",
             "Seconds per round",
@@ -414,7 +421,9 @@ BLOCKS: Mapping[str, str] = {
         (
             (
                 label,
-                *(f"{{exchange[{key} {part}_cpu_s]:.1f}}" for part in ("all", "busiest")),
+                f"{{exchange[{key} all_cpu_s]:.1f}}",
+                f"{{exchange[{key} all_to_nvflare]:.2f}}",
+                f"{{exchange[{key} busiest_cpu_s]:.1f}}",
                 f"{{exchange[{key} peak_mb]:,.0f}}",
                 f"{{exchange[{key} round_s]:.1f}}",
             )

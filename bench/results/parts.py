@@ -148,7 +148,9 @@ def _links(output: Any) -> Results:
 
 
 def _peak_memory(output: Any) -> Results:
-    return {key: [output["current"][key]] for key in ("peak_mb", "round_s")}
+    """Extract the memory and the round time of each release or size. An incomplete run has none."""
+    costs = {case: cost for case, cost in output.items() if isinstance(cost, dict)}
+    return {f"{case} {key}": _optional(cost[key]) for case, cost in costs.items() for key in ("peak_mb", "round_s")}
 
 
 def _sizes(output: Any) -> Results:
@@ -224,12 +226,18 @@ BENCHMARKS: Mapping[str, Benchmark] = {
         "python -m bench.round_cost --exchange sealed --mb 400 --nodes 3 --warm-up 1 --rounds 1", _peak_memory
     ),
     "optimizer_memory": Benchmark(
-        "python -m bench.round_cost --strategy fedadam --mb 100 --nodes 3 --warm-up 1 --rounds 10", _peak_memory
+        "python -m bench.round_cost --strategy fedadam --mb 100 --nodes 3 --warm-up 1 --rounds 2 --baseline 03327f4fa",
+        _peak_memory,
+    ),
+    "optimizer_size": Benchmark(
+        "python -m bench.round_cost --strategy fedadam --sizes 1000 --warm-up 1 --rounds 1 --timeout 7200",
+        _peak_memory,
+        opt_in=True,
     ),
     "sizes": Benchmark(
         "python -m bench.round_cost --sizes 100 1000 2000 --warm-up 1 --rounds 1 --timeout 7200", _sizes, opt_in=True
     ),
-    "exchange": Benchmark("python -m bench.peers.exchange", _by_case, opt_in=True),
+    "exchange": Benchmark("python -m bench.peers.exchange --baseline 03327f4fa", _by_case, opt_in=True),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "faults": Benchmark("python -m bench.faults DATA", _faults),
     "alarms": Benchmark("python -m bench.false_alarms DATA --studies 15", _false_alarms),

@@ -55,7 +55,7 @@ def test_size_is_refused_if_the_previous_size_predicts_a_full_disk(monkeypatch: 
 
     monkeypatch.setattr(round_cost, "measure", measure)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=usage.STOP_BYTES + 50e9))
-    output = round_cost.measure_sizes([3000, 100, 2000], argparse.Namespace(logs=None))
+    output = round_cost.measure_sizes([3000, 100, 2000], argparse.Namespace(logs=None, strategy="mean"))
     figures = BENCHMARKS["sizes"].extract(output)
     assert [figures[f"{mb} sites"] for mb in (100, 1000, 2000, 3000)] == [[2], [], [2], []]
     assert figures["3000 elections"] == []
