@@ -198,6 +198,17 @@ BLOCKS: Mapping[str, str] = {
         "interval contains the true AUROC in {intervals[rare auroc]:.1f} % of the cases with about 100 events, but in "
         "only {intervals[few auroc]:.1f} % with about 20."
     ),
+    "simulate": _table(
+        ("CPU time", "Plain library, s", "`simulate`, s", "Ratio", "Ratio at the baseline commit"),
+        (
+            (
+                label,
+                *(f"{{simulate[{workload} {run} cpu_s].median:.1f}}" for run in ("plain", "current")),
+                *(f"{{simulate[{workload} {run} cpu_s ratio]:.1f}}" for run in ("current", "baseline")),
+            )
+            for workload, label in (("script", "a script, beside PyTorch"), ("trees", "trees, beside LightGBM"))
+        ),
+    ),
     "tree_study": _table(
         ("`credit`", "Seconds", "MB sent by all sites", "Test log loss"),
         (

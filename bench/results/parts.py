@@ -197,7 +197,8 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "validation": Benchmark("python -m bench.validation", _by_case, opt_in=True),
-    "tree_study": Benchmark("python -m bench.trees --tables credit", _by_case_and_release, opt_in=True),
+    "tree_study": Benchmark("python -m bench.trees --tables credit", dict, opt_in=True),
+    "simulate": Benchmark("python -m bench.simulate_cost --baseline 03327f4fa", dict, opt_in=True),
     "label_skew": Benchmark(
         "python -m bench.label_skew frozen-federated frozen-federated-lda frozen-classes-lda frozen-pooled",
         _mean_and_range,

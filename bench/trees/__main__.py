@@ -7,7 +7,7 @@ import sys
 import bench.trees
 from appliance.common.errors import OperatorError
 from bench import isolation
-from bench.arguments import add_process_options
+from bench.arguments import add_process_options, at_least
 from bench.public_tables import FLOWER_TABLES
 from bench.trees import flower, whole_study
 
@@ -22,14 +22,17 @@ def main() -> None:
     print(json.dumps(output, indent=2))
 
 
-def _run_study(options: argparse.Namespace) -> dict[str, dict[str, dict[str, float]]]:
+def _run_study(options: argparse.Namespace) -> dict[str, list[float]]:
     if not isolation.is_isolated():
         flower.ENVIRONMENT.create()
     isolation.enter_namespaces("bench.trees")
-    output = {}
+    output: dict[str, list[float]] = {}
     for table in options.tables:
-        logs = options.logs and options.logs / table
-        output[table] = whole_study.compare(table, options.timeout, logs)
+        for number in range(options.runs):
+            logs = options.logs and options.logs / table / str(number)
+            for framework, figures in whole_study.compare(table, options.timeout, logs).items():
+                for key, value in figures.items():
+                    output.setdefault(f"{table} {framework} {key}", []).append(value)
     return output
 
 
@@ -43,6 +46,7 @@ def _parse_arguments() -> argparse.Namespace:
         default=FLOWER_TABLES,
         help="public tables (default: %(default)s)",
     )
+    parser.add_argument("--runs", type=at_least(1), default=5, help="runs of each framework (default: %(default)s)")
     add_process_options(parser)
     return parser.parse_args()
 
