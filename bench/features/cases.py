@@ -138,7 +138,6 @@ _DESCRIBE = Program(_READ_ONE + "print(frame.describe(include='all'))")
 _ONE_ROW = _NODE + _READ_ONE + "node.predict('trees', frame[:1])"
 
 CASES = (
-    Case("--help", Command("--help"), "--version", Command("--version")),
     Case("data describe", Command("data describe table"), "pandas", _DESCRIBE),
     Case(
         "study new, trees",
@@ -240,6 +239,7 @@ CASES = (
         Program(_IMAGE_EPOCH),
         before=(Command("study new images --data images --size 64 --yes"),),
     ),
+    Case("--help", Command("--help"), "--version", Command("--version")),
     _view("status", "/v1/status"),
     _view("study list", "/v1/studies"),
     _view("study show first", "/v1/studies"),

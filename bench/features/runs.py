@@ -96,8 +96,8 @@ class Workbench:
 
         def is_idle() -> bool:
             cpu_s = usage.cpu_seconds(self._nodes_pid)
-            time.sleep(0.5)
-            return usage.cpu_seconds(self._nodes_pid) - cpu_s < 0.05
+            time.sleep(1.0)
+            return usage.cpu_seconds(self._nodes_pid) - cpu_s < 0.08
 
         wait_until(is_idle, "idle nodes", TIMEOUT_S)
 
