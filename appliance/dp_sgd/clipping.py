@@ -4,42 +4,32 @@ import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.book_keeping import BookKeeper, Plan
+from appliance.dp_sgd.sample_gradients import SampleGradients, join, l2_norm
+from appliance.dp_sgd.samples import Sample, SampleLoss, find_signature, stack
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.dp_sgd.slots import Chunk, draw_chunks
-from appliance.dp_sgd.vectorized import (
-    MIN_BATCH_SIZE,
-    Sample,
-    SampleLoss,
-    VectorizedGradients,
-    choose_chunk_size,
-    find_signature,
-    is_vectorizable,
-)
+from appliance.dp_sgd.slots import OUT_OF_MEMORY, draw_chunks
 from appliance.tensors.backward_pass import Gradients, compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot
-from appliance.tensors.nested_tensors import to_device
+from appliance.tensors.nested_tensors import batch_length, map_tensors, to_device
 
 MAX_GRAD_NORM = 0.99
 """The clipping bound for per-sample gradients. The margin up to 1 absorbs rounding errors."""
 
-OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
-"""Failures of the machine, for which no sample is omitted."""
-
-_Result = TypeVar("_Result")
+_MAX_JOINED_ELEMENTS = 2**19
+"""Small chunks are clipped together, which saves calls."""
 
 
 @dataclass(slots=True)
 class _Group:
-    """The samples of one signature that wait for vmap, and the indices of the parameters that they reach."""
+    """The samples of one signature that wait for their chunks."""
 
-    function: VectorizedGradients
-    reached: set[int]
+    plan: Plan
     samples: list[Sample] = field(default_factory=list)
 
 
@@ -82,11 +72,7 @@ class SampleClipper:
         self.with_gradient: set[int] = set()
         self.omitted = 0
         self.first_error: Exception | None = None
-
-        self._vectorized: VectorizedGradients | None = None
-        self._chunk_size = choose_chunk_size(batch_size)
-        if batch_size >= MIN_BATCH_SIZE and is_vectorizable(model):
-            self._vectorized = VectorizedGradients(model, sample_loss, snapshot)
+        self._book_keeper = BookKeeper(model, sample_loss, snapshot, batch_size)
 
     def clip_and_sum_samples(self, samples: Iterable[Sample | None]) -> tuple[list[Tensor], Tensor]:
         """Return the float32 sum of clipped gradients for each parameter, and the loss of each summed sample.
@@ -125,10 +111,11 @@ class SampleClipper:
 
         for group in groups.values():
             if group is not None:
-                losses += self._add_group(totals, group)
+                losses += self._add_stack(totals, group.plan, stack(group.samples))
 
-        for total in totals:
-            total.mul_(weight)
+        if weight != 1:
+            for total in totals:
+                total.mul_(weight)
         if not losses:
             return totals, torch.zeros(0)
         return totals, torch.stack(losses)
@@ -160,61 +147,72 @@ class SampleClipper:
 
     def _find_group(self, groups: dict[Hashable, _Group | None], sample: Sample) -> _Group | None:
         """Return the group for a sample's signature, or None if such samples run alone."""
-        if self._vectorized is None:
-            return None
         signature = find_signature(sample)
         if signature is None:
             return None
 
         if signature not in groups:
             try:
-                reached = self._vectorized.probe(sample)
+                plan = self._book_keeper.plan(sample)
             except OUT_OF_MEMORY:
                 raise
             except Exception:  # vmap does not support the model, or the model rejects the synthetic values
-                reached = None
-            groups[signature] = None if reached is None else _Group(function=self._vectorized, reached=reached)
+                plan = None
+            groups[signature] = None if plan is None else _Group(plan)
         return groups[signature]
 
-    def _add_group(self, totals: list[Tensor], group: _Group) -> list[Tensor]:
-        """Add the clipped gradients of a group's samples to ``totals``. Return the losses of those not omitted."""
+    def _add_stack(self, totals: list[Tensor], plan: Plan, samples: Sample) -> list[Tensor]:
+        """Add the clipped gradients of stacked samples to ``totals``. Return the losses of those not omitted."""
         losses: list[Tensor] = []
-
-        def compute(chunk: Chunk) -> tuple[list[Tensor], Tensor]:
-            gradients, chunk_losses = group.function.compute([group.samples[index] for index in chunk.fill()])
-            occupied = torch.tensor(list(chunk.occupants))
-            return [rows.index_select(0, occupied) for rows in gradients], chunk_losses[occupied]
 
         def on_failure(index: int, error: Exception) -> None:
             if self._raise_errors:  # the error is clearer without vmap
-                losses.extend(self._add_sample(totals, group.samples[index]))
+                sample = map_tensors(lambda stacked: stacked[index], samples)
+                losses.extend(self._add_sample(totals, sample))
             else:
                 self._omit(error)
 
-        chunks = draw_chunks(len(group.samples), self._chunk_size, self._rng)
-        for gradients, chunk_losses in compute_chunks(chunks, compute, on_failure):
-            is_added = self._add_rows(totals, gradients)
-            losses.extend(chunk_losses[is_added])
-            if is_added.any():
-                self.with_gradient.update(group.reached)
+        for gradients in self._compute_stack(plan, samples, on_failure, _MAX_JOINED_ELEMENTS):
+            finite, _, factors = self._clip(gradients)
+            finite.add_to(totals, factors)
+            losses.extend(finite.losses)
         return losses
 
-    def _add_rows(self, totals: list[Tensor], gradients: list[Tensor]) -> Tensor:
-        """Clip the gradients, which have a row for each sample, and add them to ``totals``. Return which are finite."""
-        parameter_norms = [l2_norm(rows, dim=1) for rows in gradients]
-        norms = l2_norm(torch.stack(parameter_norms), dim=0)
-        is_finite = norms.isfinite()
+    def _compute_stack(
+        self, plan: Plan, samples: Sample, on_failure: Callable[[int, Exception], None], max_elements: float
+    ) -> Iterator[SampleGradients]:
+        """Yield the gradients of stacked samples, whenever those of the latest chunks exceed ``max_elements``."""
+        parts: list[SampleGradients] = []
+        elements = 0
+        for chunk in draw_chunks(batch_length(samples), plan.size, self._rng):
+            for part in self._book_keeper.compute(plan, samples, chunk, on_failure):
+                parts.append(part)
+                elements += sum(tensor.numel() for tensor in (*part.rows.values(), *part.inputs.values()))
+            if elements > max_elements:
+                yield join(parts)
+                parts = []
+                elements = 0
+        if parts:
+            yield join(parts)
+
+    def _clip(self, gradients: SampleGradients) -> tuple[SampleGradients, Tensor, Tensor]:
+        """Return the finite gradients, their norms, and the factors that clip them."""
+        parameter_norms = gradients.parameter_norms()
+        loss_norms = torch.stack([l2_norm(torch.stack(list(each.values())), dim=0) for each in parameter_norms])
+        norms = loss_norms[0]
+        clipped_norms = loss_norms.amax(dim=0)
+        is_finite = clipped_norms.isfinite()
         omitted = len(norms) - int(is_finite.sum())
         for _ in range(omitted):
             self._omit()
 
-        factors = clipping_factors(norms)[:, None]
-        for total, rows in zip(totals, gradients, strict=True):
-            clipped = rows * factors  # unlike a matrix product, never in reduced precision
-            if omitted:
-                clipped = torch.where(is_finite[:, None], clipped, 0.0)
-            total.add_(clipped.sum(dim=0).view(total.shape))
-        return is_finite
+        if omitted:
+            gradients = gradients.select(is_finite)
+            norms = norms[is_finite]
+            clipped_norms = clipped_norms[is_finite]
+        if len(norms):
+            self.with_gradient.update(parameter_norms[0])
+        return gradients, norms, _clipping_factors(clipped_norms)
 
     def _add_sample(self, totals: list[Tensor], sample: Sample) -> list[Tensor]:
         """Add a sample's clipped gradient to ``totals``. Return its loss, or nothing if it is omitted."""
@@ -273,35 +271,8 @@ def require_one_device(model: nn.Module) -> None:
         )
 
 
-def compute_chunks(
-    chunks: list[Chunk], compute: Callable[[Chunk], _Result], on_failure: Callable[[int, Exception], None]
-) -> Iterator[_Result]:
-    """Yield the results of chunks. One that fails is halved, until ``on_failure`` gets a single sample's index."""
-    pending = list(chunks)
-    while pending:
-        chunk = pending.pop()
-        try:
-            result = compute(chunk)
-        except OUT_OF_MEMORY:
-            raise
-        except Exception as error:  # a user's code may raise anything
-            if len(chunk.occupants) == 1:
-                (index,) = chunk.occupants.values()
-                on_failure(index, error)
-            else:
-                pending += chunk.halve()
-        else:
-            yield result
-
-
-def clipping_factors(norms: Tensor) -> Tensor:
+def _clipping_factors(norms: Tensor) -> Tensor:
     """Return the float32 factors that clip gradients with these finite norms."""
     factors = (MAX_GRAD_NORM / norms.clamp(min=MAX_GRAD_NORM)).float()
     is_denormal = factors < torch.finfo(torch.float32).tiny
     return torch.where(is_denormal, 0.0, factors)  # a denormal may have been rounded far up
-
-
-def l2_norm(tensor: Tensor, dim: int | None = None) -> Tensor:
-    """Return the L2 norm in float64. In float32, squares underflow, and a long sum of them falls short."""
-    norm: Tensor = torch.linalg.vector_norm(tensor, dim=dim, dtype=torch.float64)
-    return norm

@@ -9,11 +9,12 @@ from torch import Tensor, nn
 from torch.utils.data import default_collate
 
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
-from appliance.dp_sgd.clipping import OUT_OF_MEMORY, SampleClipper
+from appliance.dp_sgd.clipping import SampleClipper
 from appliance.dp_sgd.noise import noisy_means
 from appliance.dp_sgd.noise_alone import FailedUnits
+from appliance.dp_sgd.samples import Sample
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.dp_sgd.vectorized import Sample
+from appliance.dp_sgd.slots import OUT_OF_MEMORY
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import Nested
 from appliance.tensors.seeding import secret_seed, seeded
@@ -166,7 +167,13 @@ def _to_batch(sample: Any) -> Sample:
     inputs, target = sample
     if isinstance(inputs, Mapping):  # such as a tokenizer's result
         inputs = dict(inputs)
-    return default_collate([inputs]), default_collate([target])
+    return _collate(inputs), _collate(target)
+
+
+def _collate(value: Any) -> Any:
+    if type(value) is Tensor and value.layout is torch.strided and not value.is_nested:
+        return torch.stack([value])  # the same result, without the overhead
+    return default_collate([value])
 
 
 def run_model(model: nn.Module, inputs: Nested) -> Any:

@@ -3,11 +3,14 @@
 import math
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from appliance.dp_sgd.secure_random import SecureRandom
 
+_BLOCK_SIZE = 2**14
+"""Values at a time, so that the temporary arrays stay in the cache."""
 _MAX_ROUNDING_ERROR = 0.005
 """Bound on the L2 error from rounding the gradient sum to a fixed grid."""
 
@@ -29,14 +32,12 @@ def noisy_means(
 
     means = []
     for total, parameter in zip(totals, parameters, strict=True):
-        noise = torch.from_numpy(rng.normal(total.numel()))
-        noise.mul_(noise_multiplier / grid_step)
-        noise.round_()
-
-        grid_units = total.double() / grid_step
-        grid_units.round_()
-        grid_units.add_(noise.view(total.shape).to(total.device))
-
-        mean = grid_units.mul_(grid_step / expected_batch_size)
-        means.append(torch.empty_like(parameter).copy_(mean))
+        sums = total.cpu().reshape(-1).numpy()
+        mean = np.empty(len(sums), np.float64 if parameter.dtype == torch.float64 else np.float32)
+        for start in range(0, len(sums), _BLOCK_SIZE):
+            block = slice(start, start + _BLOCK_SIZE)
+            grid_units = np.rint(np.multiply(sums[block], 1 / grid_step, dtype=np.float64))
+            grid_units += np.rint(rng.normal(len(grid_units)) * (noise_multiplier / grid_step))
+            mean[block] = grid_units * (grid_step / expected_batch_size)
+        means.append(torch.empty_like(parameter).copy_(torch.from_numpy(mean).view(total.shape)))
     return means

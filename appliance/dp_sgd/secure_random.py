@@ -1,7 +1,7 @@
-"""Cryptographically secure random numbers for differential privacy: from the operating system, never seeded."""
+"""Cryptographically secure random numbers for differential privacy: from OpenSSL's generator, never from a seed."""
 
 import math
-import secrets
+import ssl
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,15 +12,19 @@ from appliance.common.random import RandomBytes
 class SecureRandom:
     """Draws random numbers from a source of random bytes."""
 
-    def __init__(self, random: RandomBytes = secrets.token_bytes) -> None:
+    def __init__(self, random: RandomBytes = ssl.RAND_bytes) -> None:
         self._random_bytes = random
 
     def normal(self, count: int) -> NDArray[np.float64]:
         """Return standard normal variates (Box and Muller 1958)."""
         pairs = (count + 1) // 2
         radius = np.sqrt(-2 * np.log(self._uniform(pairs)))
-        angle = 2 * math.pi * self._uniform(pairs)
-        return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
+
+        # The tangent of half the angle gives its cosine and its sine, at half their cost.
+        tangent = np.tan(math.pi * self._uniform(pairs))
+        square = tangent * tangent
+        radius /= 1 + square
+        return np.concatenate([radius * (1 - square), 2 * radius * tangent])[:count]
 
     def integers(self, count: int, bound: int) -> NDArray[np.int64]:
         """Return independent, nearly uniform integers from 0 to ``bound - 1``."""
@@ -53,4 +57,4 @@ class SecureRandom:
         """Return uniform variates in (0, 1], with 53 random bits each."""
         bits = np.frombuffer(self._random_bytes(8 * count), np.uint64)
         bits = bits >> np.uint64(64 - 53)
-        return (bits.astype(np.float64) + 1) * 2.0**-53
+        return (bits.view(np.int64) + 1) * 2.0**-53

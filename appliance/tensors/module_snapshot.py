@@ -1,6 +1,6 @@
 """Saves and restores the whole state of modules."""
 
-import operator
+import contextlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -9,6 +9,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+
+_MIN_LAZY_ELEMENTS = 2**12
+_HAS_LAZY_COPIES = hasattr(torch, "_lazy_clone") and {"_is_cow_tensor", "_data_address"} <= vars(torch._C).keys()
 
 
 class _SavedTensor(NamedTuple):
@@ -19,15 +22,21 @@ class _SavedTensor(NamedTuple):
         data: ``tensor.data`` when it was saved.
         elements: a writable view of ``data``.
         values: a copy of ``elements``.
+        is_lazy: whether both share their memory until either is written to.
     """
 
     tensor: Tensor
     data: Tensor
     elements: Tensor
     values: Tensor
+    is_lazy: bool = False
 
 
 def _save_tensor(tensor: Tensor) -> _SavedTensor:
+    if _is_large_frozen_parameter(tensor):
+        with contextlib.suppress(RuntimeError):  # its allocator can't share memory
+            return _save_lazily(tensor)
+
     data = tensor.data
     elements = data
     if data.layout is torch.strided and 0 in data.stride():
@@ -37,23 +46,35 @@ def _save_tensor(tensor: Tensor) -> _SavedTensor:
     return _SavedTensor(tensor=tensor, data=data, elements=elements, values=elements.clone())
 
 
-def _is_intact(saved: _SavedTensor) -> bool:
-    return saved.tensor.is_set_to(saved.data) and saved.elements.equal(saved.values)
-
-
-def _has_same_items(container: Any, items: Any) -> bool:
-    if len(container) != len(items):
+def _is_large_frozen_parameter(tensor: Tensor) -> bool:
+    if not _HAS_LAZY_COPIES or type(tensor) is not nn.Parameter or tensor.requires_grad:
         return False
-    if isinstance(container, dict):
-        return all(key in container and container[key] is item for key, item in items.items())
-    return all(map(operator.is_, container, items))
+    return tensor.is_cpu and tensor.layout is torch.strided and tensor.numel() >= _MIN_LAZY_ELEMENTS
+
+
+def _save_lazily(tensor: Tensor) -> _SavedTensor:
+    """Copy on write. PyTorch notices any write to the storage, also through ``.data``, a view or a new NumPy array."""
+    if not torch._C._is_cow_tensor(tensor):  # an earlier array or a mapped file could change the storage unnoticed
+        tensor.data = tensor.data.clone()
+
+    data = tensor.data
+    return _SavedTensor(tensor=tensor, data=data, elements=data, values=torch._lazy_clone(data), is_lazy=True)
+
+
+def _is_unwritten(saved: _SavedTensor) -> bool:
+    """A write gives a tensor memory of its own."""
+    if not saved.is_lazy:
+        return False
+    address = torch._C._data_address  # type: ignore[attr-defined]
+    return bool(address(saved.elements) == address(saved.values))
 
 
 class ModuleSnapshot:
     """A copy of the state of modules, to undo whatever a sample writes to them.
 
-    It covers parameters, buffers and other attributes, also inside containers. Frozen parameters are copied too,
-    because a write through ``.data`` can't be detected.
+    It covers parameters, buffers and other attributes, also inside containers. On the CPU, a large frozen
+    parameter is copied only if something writes to it. It first moves to a new storage, which earlier views of it
+    don't follow.
     """
 
     def __init__(self, *roots: object) -> None:
@@ -99,16 +120,8 @@ class ModuleSnapshot:
             self._arrays.append((value, value.copy()))
         return value if isinstance(value, tuple) else ()
 
-    def has_changed(self) -> bool:
-        """Return whether the state differs from the saved one. A NaN counts as a change."""
-        if not all(_has_same_items(container, items) for container, items in self._containers):
-            return True
-        if not all(np.array_equal(array, values) for array, values in self._arrays):
-            return True
-        return not all(_is_intact(saved) for saved in self._tensors)
-
     def restore(self) -> None:
-        """Return to the saved state. Tensors keep their storage, which optimizers refer to."""
+        """Return to the saved state. Trainable tensors keep their storage, which optimizers refer to."""
         for container, items in self._containers:
             if container or items:
                 container.clear()
@@ -120,7 +133,8 @@ class ModuleSnapshot:
         for module, name, buffer in self._scripted:
             setattr(module, name, buffer)
         for saved in self._tensors:
-            saved.elements.copy_(saved.values)
+            if not _is_unwritten(saved):
+                saved.elements.copy_(saved.values)
             saved.tensor.data = saved.data
         for array, values in self._arrays:
             array[...] = values

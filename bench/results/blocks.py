@@ -510,9 +510,20 @@ BLOCKS: Mapping[str, str] = {
             for case in ("task", "script")
         ),
     ),
-    "private_epoch": (
-        "A private epoch of a small CNN takes {private_epoch[script ratio]:.2f} times the CPU time of Opacus in a "
-        "script, and {private_epoch[task ratio]:.2f} times in a task."
+    "private_epoch": _table(
+        ("A private step", "Opacus, hooks, ms", "Opacus, ghost, ms", "Ours, ms", "Ratio to the faster", "Before"),
+        (
+            (
+                f"{title}, batch of {batch_size}",
+                f"{{private_epoch[{model} {batch_size} hooks ms]:.0f}}",
+                f"{{private_epoch[{model} {batch_size} ghost ms]:.0f}}",
+                f"{{private_epoch[{model} {batch_size} current ms]:.0f}}",
+                f"{{private_epoch[{model} {batch_size} current ratio]:.2f}}",
+                f"{{private_epoch[{model} {batch_size} baseline ratio]:.2f}}",
+            )
+            for model, title in (("mlp", "MLP"), ("cnn", "CNN with dropout"), ("lora", "LoRA"))
+            for batch_size in (64, 256)
+        ),
     ),
     "verification": (
         "[The checks of `federate`](training-programs.md#verified-facts) add {verification[resnet18 percent]:.1f} % "

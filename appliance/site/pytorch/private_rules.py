@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd.batch_norm import require_frozen_batch_norm
+from appliance.dp_sgd.clipping import require_one_device
 from appliance.site.pytorch.gradient_trace import TraceHook
 from appliance.system.private_process import stepped_optimizers
 
@@ -49,6 +50,7 @@ def check_model(model: nn.Module) -> None:
         if has_script_hook or tensor._post_accumulate_grad_hooks:
             raise _refuse_hook(f"the gradient hook of {name}")
     require_frozen_batch_norm(model)
+    require_one_device(model)
 
 
 def check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:

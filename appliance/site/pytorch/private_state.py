@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from appliance.dp_sgd.epoch import UnitReader, run_model
-from appliance.dp_sgd.vectorized import Sample
+from appliance.dp_sgd.samples import Sample
 from appliance.site.pytorch.private_rules import refuse
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import tensors_in

@@ -21,7 +21,7 @@ from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.aggregation.counts import IGNORE_INDEX
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
-from appliance.dp_sgd.clipping import OUT_OF_MEMORY
+from appliance.dp_sgd.slots import OUT_OF_MEMORY
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.tensors.backward_pass import compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot

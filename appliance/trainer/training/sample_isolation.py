@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from torch import Tensor, nn
 
-from appliance.dp_sgd.clipping import OUT_OF_MEMORY
+from appliance.dp_sgd.slots import OUT_OF_MEMORY
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Samples
 from appliance.trainer.task import Task

@@ -1,5 +1,6 @@
 """One sample changes the clipped sum by at most 1, and never the way in which another sample is computed."""
 
+import itertools
 import random
 
 import numpy as np
@@ -8,9 +9,12 @@ import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd import book_keeping
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
 from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
+from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.tensors.module_snapshot import ModuleSnapshot
+from tests.unit.dp_sgd.crafted import coupled_random
 
 pytestmark = pytest.mark.slow
 
@@ -107,6 +111,30 @@ def remember(module, rows):
     return rows
 
 
+def with_hook():
+    layer = nn.Linear(4, 4)
+    layer.weight.register_hook(lambda gradient: 9 * gradient)
+    return layer
+
+
+def with_kept_view():
+    layer = nn.Linear(4, 4)
+    view = layer.weight.T
+    return Through(lambda _, rows: rows @ view, layer)
+
+
+def embed(module, rows):
+    return rows + module.layer((rows[:, 0] > 0.5).long())
+
+
+def attend(module, rows):
+    sequence = module.layer(rows.view(1, 1, 2, 2))
+    mask = torch.tensor([[False, False], [True, True]])
+    masked = nn.functional.scaled_dot_product_attention(sequence, sequence, sequence, mask, 1e-12, scale=2.0)
+    causal = nn.functional.scaled_dot_product_attention(masked, sequence, sequence, dropout_p=1e-12, is_causal=True)
+    return (masked + causal).flatten(1)
+
+
 def with_side_reference():
     layer = nn.Linear(4, 4)
     weight = layer.weight
@@ -121,12 +149,22 @@ def with_side_reference():
         (lambda: nn.BatchNorm1d(4).eval(), True),
         (lambda: Through(lambda _, rows: rows - rows.mean(0) / 2), True),
         (lambda: Through(lambda _, rows: rows, nn.Linear(4, 4)), True),
-        (lambda: Through(remember), False),
+        (lambda: Through(remember), True),
         (lambda: Through(lambda _, rows: rows if rows.sum() > 0 else -rows), False),
         (lambda: Through(lambda _, rows: rows + 0 * random.random()), False),
         (lambda: Through(lambda _, rows: rows + 0 * np.random.rand()), False),
-        (lambda: nn.Dropout(1e-12), False),
-        (with_side_reference, False),
+        (lambda: Through(lambda _, rows: rows + 0 * torch.rand(4)), False),
+        (lambda: Through(lambda _, rows: rows + 0 * torch.poisson(rows.detach())), False),
+        (lambda: nn.Dropout(1e-12), True),
+        (lambda: nn.LayerNorm(4), True),
+        (lambda: nn.Sequential(nn.Linear(4, 4), nn.ReLU(inplace=True)), True),
+        (lambda: Through(attend, nn.Linear(2, 2)), True),
+        (lambda: Through(embed, nn.Embedding(2, 4).requires_grad_(requires_grad=False)), True),
+        (lambda: Through(embed, nn.Embedding(2, 4)), False),
+        (lambda: Through(embed, nn.Embedding(2, 4, max_norm=0.1).requires_grad_(requires_grad=False)), False),
+        (with_side_reference, True),
+        (with_hook, False),
+        (with_kept_view, False),
     ],
 )
 def test_vmap_is_used_only_where_it_gives_the_sum_of_single_samples(make_layer, is_vectorized):
@@ -135,6 +173,46 @@ def test_vmap_is_used_only_where_it_gives_the_sum_of_single_samples(make_layer, 
     total, count, passes = clipped_sum(model, samples)
     assert (passes < count) is is_vectorized
     torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
+
+
+def test_sample_fails_only_in_its_own_slot():
+    """The index stands for one that rounding decides. If empty slots held copies, these would fail for the others."""
+
+    def fail_in_last_slot(_, rows):
+        if torch._C._functorch.is_batchedtensor(rows):
+            last_slot = torch._C._functorch.get_unwrapped(rows)[-1]
+            assert last_slot.max() < 50
+        return rows
+
+    model = nn.Sequential(Through(fail_in_last_slot), nn.Linear(1, 1))
+    first_slot = SecureRandom(bytes)
+    clipper = SampleClipper(model, lambda rows, _: model(rows), ModuleSnapshot(model), batch_size=64, rng=first_slot)
+    _, losses = clipper.clip_and_sum_samples([(torch.full((1, 1), 99.0), torch.zeros(1))])
+    assert len(losses) == 1
+
+
+@pytest.mark.parametrize("dropout", [nn.Dropout(0.25), nn.Dropout(0.25, inplace=True), nn.Dropout2d(0.25)])
+def test_each_sample_has_its_own_dropout_also_after_another_has_failed(dropout, monkeypatch):
+    monkeypatch.setattr(SampleClipper, "_add_sample", None)
+    monkeypatch.setattr(book_keeping, "secret_seed", lambda: next(seeds))
+    model = nn.Sequential(nn.Conv2d(1, 400, 1, bias=False), dropout)
+    nn.init.ones_(model[0].weight)
+    scales = torch.linspace(1, 2, 400, dtype=torch.float64)
+
+    def loss(inputs, target):
+        return nn.functional.nll_loss(-(model(inputs).flatten() @ scales.float()).view(1, 1), target)
+
+    results = []
+    for first_label in (0, 7):
+        seeds = itertools.count()
+        samples = [(torch.ones(1, 1, 1, 1), torch.tensor([label])) for label in [first_label, *[0] * 63]]
+        clipper = SampleClipper(model, loss, ModuleSnapshot(model), batch_size=64, rng=coupled_random())
+        results.append(set(clipper.clip_and_sum_samples(samples)[1].tolist()))
+
+    whole, others = results
+    assert (len(whole), len(others)) == (64, 63)
+    assert others < whole
+    assert np.mean(list(whole)) == pytest.approx(scales.sum().item(), rel=0.02)
 
 
 def run_epoch(model, dataset, noise=1.0):

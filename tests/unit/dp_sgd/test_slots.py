@@ -5,9 +5,10 @@ import pytest
 import torch
 from torch import nn
 
-from appliance.dp_sgd.clipping import SampleClipper, compute_chunks
+from appliance.dp_sgd import book_keeping
+from appliance.dp_sgd.clipping import SampleClipper
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.dp_sgd.slots import draw_chunks
+from appliance.dp_sgd.slots import compute_chunks, draw_chunks
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from tests.unit.dp_sgd.crafted import coupled_random, craft_weights, distance
 
@@ -31,17 +32,20 @@ def test_slot_depends_only_on_the_samples_own_draw_also_in_retries(draws, failin
 
 
 @pytest.mark.parametrize("first_label", [0, 7])
+@pytest.mark.parametrize("positions", [1, 3])
 @pytest.mark.parametrize("width", [7, 50])
-def test_crafted_weights_do_not_raise_the_sensitivity_under_vmap(width, first_label):
+def test_crafted_weights_do_not_raise_the_sensitivity_under_vmap(width, positions, first_label, monkeypatch):
+    monkeypatch.setattr(book_keeping, "_agrees", lambda *_: True)  # weights can be crafted to pass the probe too
+    monkeypatch.setattr(SampleClipper, "_add_sample", None)
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(10, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 2))
     craft_weights(model)
     labels = torch.randint(2, (256, 1))
     labels[0] = first_label
-    samples = list(zip(torch.rand(256, 1, 10), labels, strict=True))
+    samples = list(zip(torch.rand(256, 1, positions, 10), labels, strict=True))
 
     def loss(inputs, target):
-        return nn.functional.cross_entropy(model(inputs), target)
+        return nn.functional.cross_entropy(model(inputs).mean(1), target)
 
     clipper = SampleClipper(model, loss, ModuleSnapshot(model), batch_size=256, rng=coupled_random())
     whole, _ = clipper.clip_and_sum_samples(samples)

@@ -8,10 +8,12 @@ import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
+from appliance.dp_sgd.clipping import SampleClipper
 from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
 from appliance.dp_sgd.noise_alone import NoiseAloneError
 from appliance.site.pytorch.private_rules import find_modules
 from appliance.site.pytorch.private_state import require_stateless
+from appliance.tensors.module_snapshot import ModuleSnapshot
 
 pytestmark = pytest.mark.slow
 
@@ -145,6 +147,22 @@ HARMLESS = {
 @pytest.mark.parametrize("name", HARMLESS)
 def test_caches_and_undecidable_functions_raise_no_alarm(name):
     require_stateless(UnitReader(HARMLESS[name], find_modules(HARMLESS[name])), UNITS)
+
+
+def test_adapter_with_dropout_trains_in_chunks(monkeypatch):
+    peft = pytest.importorskip("peft")
+    transformers = pytest.importorskip("transformers")
+    monkeypatch.setattr(SampleClipper, "_add_sample", None)
+    config = transformers.GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=1, use_cache=False)
+    model = peft.get_peft_model(transformers.GPT2Model(config), peft.LoraConfig(r=2, fan_in_fan_out=True)).train()
+
+    def loss(inputs, _):
+        return model(input_ids=inputs).last_hidden_state[..., 0].sum()
+
+    clipper = SampleClipper(model, loss, ModuleSnapshot(model), batch_size=64)
+    totals, losses = clipper.clip_and_sum_samples((torch.randint(9, (1, 16)), torch.zeros(1)) for _ in range(4))
+    assert len(losses) == 4
+    assert totals[1].any()
 
 
 def test_adapter_trains_on_a_dictionary_with_an_attention_mask():

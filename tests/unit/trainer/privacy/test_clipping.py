@@ -172,7 +172,7 @@ def assert_bounded(task, network, batch_size=1):
 def assert_equals_opacus(task):
     opacus = pytest.importorskip("opacus")
     network, data = Network(task, 0), task.training
-    clipper = PerSampleClipper(task, network, batch_size=ROWS if is_builtin_mlp(task) else 1)
+    clipper = PerSampleClipper(task, network, batch_size=64)
     for _ in range(2):
         module = copy.deepcopy(network.module)
         for each in module.modules():  # the same function, in a form that Opacus supports
@@ -193,7 +193,7 @@ def assert_equals_opacus(task):
 @pytest.mark.parametrize("seed", range(3 * len(ALL_LAYERS)))
 def test_one_row_changes_the_sum_by_at_most_the_bound(seed):
     task = random_task(seed, ALL_LAYERS, (torch.float32, torch.bfloat16, torch.float64)[seed // len(ALL_LAYERS)])
-    assert_bounded(task, Network(task, 0))
+    assert_bounded(task, Network(task, 0), batch_size=1 if task.training.features.dtype == torch.bfloat16 else 64)
 
 
 @pytest.mark.slow
@@ -204,8 +204,8 @@ def test_sum_equals_that_of_opacus(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
-def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
-    monkeypatch.setattr(PerSampleClipper, "clip_and_sum_samples", None)
+def test_builtin_mlp_is_bounded_and_equals_opacus(seed, monkeypatch):
+    monkeypatch.setattr(PerSampleClipper, "_add_sample", None)
     task = builtin_task(seed)
     with monkeypatch.context() as patch:  # Opacus supports no in-place activation
         patch.setattr(nn.functional, "relu", lambda rows, **_: rows.relu())
@@ -251,7 +251,7 @@ def test_tabular_row_with_a_bad_label_does_not_change_the_clipping_of_others():
 
 @pytest.mark.parametrize("first_label", [0, 7])
 @pytest.mark.parametrize("width", [7, 50])
-def test_crafted_weights_do_not_raise_the_sensitivity_of_ghost_clipping(width, first_label):
+def test_crafted_weights_do_not_raise_the_sensitivity_of_a_builtin_mlp(width, first_label):
     torch.manual_seed(0)
     features, targets = torch.rand(512, 10), torch.randint(2, (512,))
     targets[0] = first_label

@@ -83,7 +83,7 @@ def test_canary_audit_detects_missing_noise() -> None:
 
 
 class ReusedLayer(nn.Module):
-    """Uses one layer twice and another not at all, so ghost clipping would compute wrong norms."""
+    """Uses one layer twice and another not at all, so a product of norms would be wrong."""
 
     def __init__(self) -> None:
         super().__init__()
