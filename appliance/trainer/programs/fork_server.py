@@ -7,6 +7,7 @@ a ``ForkRequest`` with a process ID, and a process ID with that process's exit s
 """
 
 import atexit
+import contextlib
 import gc
 import json
 import os
@@ -14,11 +15,13 @@ import random
 import signal
 import socket
 import sys
+from collections.abc import Iterator
 from typing import TypedDict
 
 from appliance.trainer.programs import bootstrap
 
 MAX_MESSAGE_BYTES = 2**17
+_ALLOCATOR_VARIABLE = "JE_ARROW_MALLOC_CONF"
 
 
 class ForkRequest(TypedDict):
@@ -39,9 +42,10 @@ def _preload(imports: list[str]) -> None:
     """Run the imports. Exit if they leave anything that a fork would lose or share, such as a GPU's driver."""
     descriptors = os.listdir("/proc/self/fd")
     gc.disable()  # imports create many objects, but little garbage
-    for item in imports:
-        module, *names = item.split(":")
-        __import__(module, fromlist=names)
+    with _without_allocator_thread():
+        for item in imports:
+            module, *names = item.split(":")
+            __import__(module, fromlist=names)
     gc.freeze()  # a collection in a fork would copy their pages
     gc.enable()
 
@@ -52,6 +56,18 @@ def _preload(imports: list[str]) -> None:
     has_threads = len(os.listdir("/proc/self/task")) > 1
     if has_threads or os.listdir("/proc/self/fd") != descriptors:
         os._exit(1)
+
+
+@contextlib.contextmanager
+def _without_allocator_thread() -> Iterator[None]:
+    """Keep PyArrow, which pandas imports, from starting a thread."""
+    if _ALLOCATOR_VARIABLE in os.environ:
+        yield
+        return
+
+    os.environ[_ALLOCATOR_VARIABLE] = "background_thread:false"
+    yield
+    del os.environ[_ALLOCATOR_VARIABLE]
 
 
 def _fork() -> int:

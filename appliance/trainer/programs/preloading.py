@@ -28,6 +28,7 @@ _LATER_IMPORTS = ("torch._dynamo", "p2pfl_node:federate")
 """What the first optimizer and ``federate`` import. The former takes as long as PyTorch itself."""
 _ENVIRONMENT_NAMES = frozenset({"environ", "environb", "putenv", "unsetenv"})
 _HASHING_NAMES = frozenset({"set", "frozenset", "hash"})
+_VIEW_METHODS = frozenset({"keys", "items"})
 _ORDERLESS_FUNCTIONS = frozenset({"sorted", "len"})
 
 
@@ -97,13 +98,32 @@ def _may_change_environment(tree: ast.Module) -> bool:
 def _may_depend_on_hash_seed(tree: ast.Module) -> bool:
     """Forks share their hash seed. They would hide that ``list(set(labels))`` has another order at each real site."""
     for parent, node in _edges(tree):
-        is_hashing_call = isinstance(node, ast.Call) and _function_name(node) in _HASHING_NAMES
-        if not is_hashing_call and not isinstance(node, ast.Set | ast.SetComp):
-            continue
-        ignores_order = isinstance(parent, ast.Compare) or _function_name(parent) in _ORDERLESS_FUNCTIONS
-        if not ignores_order:
+        if _is_hashing_name(node) and not _is_called(node, parent):  # as in ``map(hash, words)``
+            return True
+        if _may_be_set(node) and not _ignores_order(parent):
             return True
     return False
+
+
+def _is_hashing_name(node: ast.AST) -> bool:
+    return isinstance(node, ast.Name) and node.id in _HASHING_NAMES
+
+
+def _is_called(node: ast.AST, parent: ast.AST) -> bool:
+    return isinstance(parent, ast.Call) and parent.func is node
+
+
+def _may_be_set(node: ast.AST) -> bool:
+    if isinstance(node, ast.BinOp):  # as in ``row.keys() - ["label"]``
+        return any(isinstance(side, ast.Call) and _name(side.func) in _VIEW_METHODS for side in (node.left, node.right))
+    return isinstance(node, ast.Set | ast.SetComp) or _function_name(node) in _HASHING_NAMES
+
+
+def _ignores_order(node: ast.AST) -> bool:
+    if isinstance(node, ast.Call):
+        has_key = any(keyword.arg == "key" for keyword in node.keywords)  # ties keep their order
+        return _function_name(node) in _ORDERLESS_FUNCTIONS and not has_key
+    return isinstance(node, ast.Compare)
 
 
 def _edges(tree: ast.Module) -> Iterator[tuple[ast.AST, ast.AST]]:

@@ -18,6 +18,7 @@ SCRIPT = """\
 import atexit, json, os, random, signal, subprocess, sys
 from pathlib import Path
 import numpy as np
+import pandas
 import torch
 from p2pfl_node import federate
 

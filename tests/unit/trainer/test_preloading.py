@@ -60,6 +60,9 @@ def test_a_script_that_does_not_begin_by_importing_pytorch_needs_a_new_process(p
         'classes = list(set("abc"))',
         'index = {c: i for i, c in enumerate({c for c in "abc"})}',
         'bucket = hash("word") % 8',
+        "buckets = map(hash, words)",
+        'features = list(row.keys() - ["label"])',
+        "classes = sorted(set(labels), key=len)",
     ],
 )
 def test_changed_variables_unknown_packages_and_the_hash_seed_need_a_new_process_in_any_file(preloads, code):
