@@ -6,11 +6,8 @@ It may run in a site's own Python, so it imports only the libraries that the tra
 import contextlib
 import importlib
 import os
-import select
-import signal
 import sys
 import tempfile
-import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, NoReturn
@@ -21,6 +18,7 @@ from appliance.common.problems.faults import SANDBOX_ADVICE
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.jobs import messages
 from appliance.jobs.missing_modules import describe_missing_module
+from appliance.system.hangup import interrupt_on_hangup
 from appliance.system.sandbox import has_sandbox
 from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.programs.descendants import fork_under_subreaper
@@ -62,8 +60,7 @@ class _RemoteCaller:
 def main() -> NoReturn:
     fork_under_subreaper()
     reader, writer = _take_standard_streams()
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores SIGINT
-    threading.Thread(target=_interrupt_on_hangup, args=(reader,), name="hangup", daemon=True).start()
+    interrupt_on_hangup(reader.fileno())
 
     with contextlib.suppress(ConnectionError, KeyboardInterrupt):
         writer.write(messages.GREETING)
@@ -86,14 +83,6 @@ def _take_standard_streams() -> tuple[IO[bytes], IO[bytes]]:
     sys.stdout = sys.stderr
     os.environ["PYTHONUNBUFFERED"] = "1"  # child processes are killed at the end, and would lose their buffers
     return reader, writer
-
-
-def _interrupt_on_hangup(reader: IO[bytes]) -> None:
-    """End the job if the command is killed."""
-    poller = select.poll()
-    poller.register(reader, select.POLLHUP)
-    poller.poll()
-    os.kill(os.getpid(), signal.SIGINT)
 
 
 def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:

@@ -680,7 +680,8 @@ class Node:
         ```
 
         The first call starts a process, which makes further calls fast. It ends with your program, or after ten idle
-        minutes. For root on an installed node, each call starts the trainer's sandbox, and takes some seconds.
+        minutes. Simultaneous calls need a process each. For root on an installed node, each call starts the trainer's
+        sandbox, and takes some seconds.
 
         Args:
             study: The study's name.

@@ -8,7 +8,6 @@ import contextlib
 import multiprocessing
 import os
 import re
-import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -64,9 +63,14 @@ class _Process:
             return Outcome(status=self._process.wait() or 1)
         return msgspec.msgpack.decode(reply, type=Outcome)
 
-    def stop(self, signal_number: int = signal.SIGTERM) -> None:
+    def stop(self) -> None:
+        """End an idle process. A fork of this program may hold the connection open."""
+        self._process.terminate()
+        self.interrupt()
+
+    def interrupt(self) -> None:
+        """Close the connection, on which the command removes its unfinished file and ends."""
         self._connection.close()
-        self._process.send_signal(signal_number)
         try:
             self._process.wait(_STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -116,18 +120,14 @@ def _take_idle() -> Iterator[_Process]:
 
 @contextlib.contextmanager
 def _interrupting(process: _Process) -> Iterator[None]:
-    """Pass an interrupt on, so that the command removes its unfinished file."""
     try:
         yield
     except BaseException:
-        process.stop(signal.SIGINT)
+        process.interrupt()
         raise
 
 
 def _finish(process: _Process) -> Outcome:
     outcome = process.await_outcome()
-    if outcome.status == 0:
-        _idle.append(process)
-    else:  # the cause may be the process's own state, such as its release after an upgrade
-        process.stop()
+    _idle.append(process)
     return outcome

@@ -6,6 +6,8 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
 import warnings
 from functools import partial
 from pathlib import Path
@@ -271,13 +273,26 @@ async def test_further_predictions_share_a_process_and_keep_no_answer(folder, lo
         [process] = prediction_process._idle
         shutil.rmtree(folder / "state" / "trainer")
         common = await asyncio.to_thread(predict)
-        assert prediction_process._idle == [process]
 
         loans.details = []
         with pytest.raises(OperatorError, match="digits"):
             await asyncio.to_thread(predict)
 
+    assert prediction_process._idle == [process]
     assert [*personalized.repaid_yes, *common.repaid_yes] == pytest.approx([0.1, 1], abs=1e-3)
+
+
+async def test_prediction_ends_when_its_caller_is_killed(folder, loans, tmp_path):
+    os.mkfifo(tmp_path / "rows.csv")
+    code = f"from p2pfl_node import Node; Node({str(folder / 'node.toml')!r}).predict('digits', 'rows.csv', version=1)"
+
+    async with served(loans, folder / "state"):
+        caller = await asyncio.create_subprocess_exec(sys.executable, "-c", code, cwd=tmp_path, stderr=subprocess.PIPE)
+        with await asyncio.to_thread((tmp_path / "rows.csv").open, "w"):  # the prediction now waits for rows
+            caller.kill()
+            _, stderr = await caller.communicate()  # the prediction's process holds this pipe
+
+    assert stderr == b""
 
 
 @pytest.mark.release
