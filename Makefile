@@ -87,7 +87,7 @@ setup-fuzz: $(FUZZER)
 setup-ci:
 	$(MAKE) --jobs 4 --keep-going INSTALL_OPTIONS=--no-compile \
 		setup setup-debian setup-history setup-flower setup-guests $(ACTIONLINT)
-	$(MAKE) $(BIN)/mkdocs
+	$(MAKE) $(BIN)/zensical
 
 # Unlike tinyproxy, tinyproxy-bin installs no service. The story of examples/slurm starts its own daemons.
 setup-debian: export DEBIAN_FRONTEND := noninteractive
@@ -136,7 +136,7 @@ $(FUZZER): $(READY)
 	$(INSTALL) --editable ".[fuzz]"
 	@touch $@
 
-$(BIN)/mkdocs: $(RUNTIME)
+$(BIN)/zensical: $(RUNTIME)
 	$(INSTALL) --no-compile --editable ".[docs]"
 	@touch $@
 
@@ -147,8 +147,8 @@ $(BIN)/uv: $(RUNTIME)
 demo: $(RUNTIME)
 	@$(BIN)/p2pfl-node demo
 
-docs: $(BIN)/mkdocs
-	$(BIN)/mkdocs build --strict --site-dir build/site
+docs: $(BIN)/zensical
+	$(BIN)/zensical build --strict --clean
 
 generate: $(RUNTIME)
 	for script in docs/generate_*.py; do $(BIN)/python $$script || exit 1; done
@@ -300,7 +300,7 @@ setup-system: $(READY)
 
 # Writes the installed versions to constraints.txt, then the lock files of the RPMs, and checks that they have wheels.
 # Needs python3.11, for the lock files.
-lock: $(FUZZER) $(BIN)/mkdocs $(BIN)/uv
+lock: $(FUZZER) $(BIN)/zensical $(BIN)/uv
 	$(BIN)/python .ci/constraints.py
 	$(BIN)/python packaging/rpm/lock.py
 	$(BIN)/python packaging/rpm/lock.py --python 3.12

@@ -1,5 +1,6 @@
-# The manual's site: make docs. It builds with any theme, and loads nothing from the internet.
+# The manual's site: make docs builds it with Zensical. It loads nothing from the internet.
 site_name: p2pfl-node
+site_dir: build/site
 use_directory_urls: false
 exclude_docs: |
   *.py
@@ -7,17 +8,12 @@ exclude_docs: |
   problems.toml
 
 theme:
-  name: material
   font: false
   features: [navigation.tabs, navigation.footer, content.code.copy, search.highlight]
 
 validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
-
-hooks: [docs/python_reference.py]
+  invalid_links: true
+  invalid_link_anchors: true
 
 plugins:
   - search

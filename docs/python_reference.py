@@ -1,9 +1,8 @@
-"""Adapts the docstrings to the Python reference. mkdocs.yml loads it as an extension of Griffe, and as a hook.
+"""Adapts the docstrings to the Python reference. mkdocs.yml loads it as an extension of Griffe.
 
 A docstring names a section of the manual by its path and anchor, which is readable in ``help``.
 """
 
-import logging
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,8 +28,6 @@ TYPE_NAMES = {
 }
 """What the page shows for these internal types. Any other alias or constant is replaced by its definition."""
 
-log = logging.getLogger("mkdocs.python_reference")  # a warning under this name fails the strict build
-
 
 class PublicNames(griffe.Extension):
     """Turns the mentions of pages into links, and spells out the types that users can't import."""
@@ -45,11 +42,6 @@ class PublicNames(griffe.Extension):
             _spell_out_types(member)
 
 
-def on_page_content(html: str, **_: Any) -> str:
-    """Shorten the headings from ``p2pfl_node.Node.start`` to ``Node.start``."""
-    return re.sub(rf'(<span class="doc doc-object-name [^"]*">){PACKAGE}\.', r"\1", html)
-
-
 def _public_objects(package: griffe.Module) -> Iterator[griffe.Object]:
     for name in package.exports:
         exported = package[name].final_target
@@ -58,7 +50,7 @@ def _public_objects(package: griffe.Module) -> Iterator[griffe.Object]:
 
 
 def _link(mention: re.Match[str]) -> str:
-    """Return a link with the section's title. MkDocs does not verify the anchors of links in docstrings."""
+    """Return a link with the section's title. Raises ValueError, which fails the build, if it has none."""
     page, anchor = mention.groups()
     path = DOCS / page
     text = path.read_text(encoding="utf-8") if path.exists() else ""
@@ -68,8 +60,7 @@ def _link(mention: re.Match[str]) -> str:
             target = mention[0].removeprefix("docs/")
             return f"[{title}](../{target})"
 
-    log.warning("A docstring refers to %s, which does not exist.", mention[0])
-    return mention[0]
+    raise ValueError(f"a docstring refers to {mention[0]}, which does not exist")
 
 
 def _spell_out_types(member: griffe.Object) -> None:

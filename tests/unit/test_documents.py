@@ -65,6 +65,11 @@ def test_page_has_no_dead_links(page: Path) -> None:
     assert dead == []
 
 
+def test_navigation_lists_every_page():
+    listed = set(re.findall(r"[\w/-]+\.md$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE))
+    assert listed == {str(page.relative_to(ROOT / "docs")) for page in (ROOT / "docs").rglob("*.md")}
+
+
 def test_pages_mentioned_in_other_files_exist() -> None:
     """For example, a page that an error message refers to."""
     dead = {
