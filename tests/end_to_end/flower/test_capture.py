@@ -3,13 +3,12 @@
 import json
 import re
 import shutil
-import subprocess
 import tomllib
 
 import pytest
 
-from tests.end_to_end.flower.environments import CASES, LOGISTIC, NEWEST, OLDEST, run_config_option
-from tests.end_to_end.process.cluster import cli
+from tests.end_to_end.flower.capture_helpers import new, run
+from tests.end_to_end.flower.environments import CASES, LOGISTIC, NEWEST, OLDEST
 
 REFUSED = {
     **{name: name for name in ("FedAdam", "FedYogi", "FedAdagrad", "FedMedian", "Krum", "FedTrimmedAvg", "QFedAvg")},
@@ -27,17 +26,6 @@ REFUSED = {
     "query": "query messages",
     "network": "tracker.invalid",
 }
-
-
-def run(folder, *arguments):
-    done = subprocess.run(cli(*arguments), cwd=folder, capture_output=True, text=True, check=False)
-    return done.returncode, " ".join((done.stdout + done.stderr).split())
-
-
-def new(folder, case, *options, python=OLDEST, source=CASES):
-    sites = [part for site in "abcd" for part in ("--site", site)]
-    app = "--flower", source, "--python", python, *run_config_option({"case": case})
-    return run(folder, "study", "new", "app", *app, *sites, *options)
 
 
 @pytest.mark.ci_cases("own-noise-Postprocessing", "max-weight-Capping", "network-tracker.invalid")

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from p2pfl_node import Node
+from tests.end_to_end.flower.capture_helpers import run
 from tests.end_to_end.flower.environments import NEWEST, OLDEST, flower_result, run_config_option
-from tests.end_to_end.flower.test_capture import run
-from tests.end_to_end.flower.test_studies import start, started
+from tests.end_to_end.flower.studies_helpers import start, started
 
 HABITS = Path(__file__).with_name("apps") / "habits"
 SECRET_CODE = "7340033"

@@ -14,7 +14,7 @@ from tests.end_to_end.flower.environments import (
     largest_difference,
     run_config_option,
 )
-from tests.end_to_end.flower.test_studies import TOLERANCE, started
+from tests.end_to_end.flower.studies_helpers import TOLERANCE, started
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -1,13 +1,11 @@
 """Unchanged apps on four real nodes with secure aggregation, against Flower's own results."""
 
-import contextlib
 import os
 import signal
 from pathlib import Path
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from p2pfl_node import Node
 from tests.end_to_end.flower.environments import (
@@ -18,41 +16,12 @@ from tests.end_to_end.flower.environments import (
     OLDEST,
     flower_result,
     largest_difference,
-    run_config_option,
 )
-from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.flower.studies_helpers import CRASH_MARKER, TOLERANCE, start, started
 from tests.end_to_end.process.simulated_models import assert_simulation_equals_cluster
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
-
-TOLERANCE = 1e-6
-CRASH_MARKER = "markers/crashed"
-
-
-@contextlib.contextmanager
-def started(folder, pythons):
-    with contextlib.closing(BundleCluster(folder, 4, accept_code=True)) as cluster:
-        for site, (node, python) in enumerate(zip(cluster.nodes.values(), pythons, strict=True)):
-            marker = folder / CRASH_MARKER
-            marker.parent.mkdir(exist_ok=True)  # confined code can create no file beside the cluster
-            node_config = {"partition-id": site, "num-partitions": 4, "crash": str(marker) * (site == 2)}
-            node.reconfigure(
-                data={"digits": replace(node.config.data["digits"], node_config=node_config)},
-                trainer=replace(node.config.trainer, python=python),
-                models=replace(node.config.models, keep=2, hourly=0, daily=0),
-            )
-        cluster.start()
-        cluster.wait_leader()
-        yield cluster
-
-
-def start(cluster, name, app, run_config, *options):
-    cluster.run("study", "new", name, "--flower", app, *run_config_option(run_config), *options)
-    path = cluster.work_dir / f"{name}.toml"
-    if "quorum" not in path.read_text():
-        path.write_text(path.read_text().replace("[rounds]", "[rounds]\nquorum = 4"))
-    cluster.run("study", "start", path)
 
 
 def kill_leader_and_app(cluster, name):

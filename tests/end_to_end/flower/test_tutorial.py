@@ -9,7 +9,7 @@ from appliance.config.config import load
 from appliance.node.membership.cluster_init import create_cluster
 from tests.end_to_end.flower.environments import DIGITS, NEWEST
 from tests.end_to_end.process.cluster import plan
-from tests.end_to_end.stories.test_tutorials import _blocks, _run_page
+from tests.end_to_end.stories.tutorials_helpers import _blocks, _run_page
 
 PAGE = "tutorials/flower-app.md"
 

@@ -7,8 +7,8 @@ import pytest
 
 from appliance.common.ids import compute_digest
 from appliance.study_setup.study_file import load_study
+from tests.end_to_end.flower.capture_helpers import new, run
 from tests.end_to_end.flower.environments import CASES, OLDEST, run_config_option
-from tests.end_to_end.flower.test_capture import new, run
 
 LOADING = """\
     import pathlib

@@ -13,7 +13,7 @@ from appliance.protocol.study import Study
 from appliance.protocol.transcript import Contribution, Transcript
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.loading.task_code import code_digest
-from tests.end_to_end.process.test_trainer import HANG_TIMEOUT_S, Trainer
+from tests.end_to_end.process.trainer_helpers import HANG_TIMEOUT_S, Trainer
 from tests.end_to_end.process.waiting import until
 
 

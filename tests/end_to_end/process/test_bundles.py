@@ -15,27 +15,12 @@ from appliance.protocol.settings import Data
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.bundles_helpers import OTHERS, SECRET, edit, new_script, workspaces
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 
-SECRET = "patient-4711"
-SCRIPT = """\
-import os, pathlib, subprocess, sys
-import numpy as np
-from p2pfl_node import Site
-from helpers.step import STEP
-
-subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()  # child-of-script"], start_new_session=True)
-site = Site()
-for work in site.work(initial={"w": np.zeros(2)}):
-    if work.kind == "train" and site.name == work.study["task"]["options"].get("fails"):
-        raise type("PatientError", (KeyError,), {})(open(os.environ["P2PFL_DATA"].replace(".csv", ".id")).read())
-    work.submit({"w": work.weights["w"] + STEP}, samples=20, metrics={"loss": 1.0}, epsilon=0.5)
-pathlib.Path("finished").touch()
-"""
 FAILING_LINE = 10
-OTHERS = ("node1", "node2")
 
 
 @pytest.fixture(scope="module")
@@ -55,35 +40,10 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-def edit(cluster, name, **values):
-    path = cluster.work_dir / f"{name}.toml"
-    text = path.read_text()
-    for key, value in {"last": 2, "interval_s": 0.0, **values}.items():
-        text = re.sub(rf"(?m)^{key} = .*$", f"{key} = {value}", text)
-    path.write_text(text)
-    return path
-
-
-def new_script(cluster, name, step=1.0, options="", privacy=""):
-    source = cluster.work_dir / f"{name}-source"
-    (source / "helpers").mkdir(parents=True)
-    (source / "train.py").write_text(SCRIPT)
-    (source / "helpers" / "step.py").write_text(f"STEP = {step}\n")
-    (source / "rows.csv").write_text(SECRET)
-    output = cluster.run("study", "new", name, "--bundle", source, "--task", "train.py")
-    path = edit(cluster, name)
-    path.write_text(path.read_text().replace("[task.options]", f"[task.options]\n{options}") + privacy)
-    return output
-
-
 def start_and_approve(cluster, name):
     cluster.run("study", "start", f"{name}.toml")
     for node in OTHERS:
         until(lambda node=node: cluster.invoke("study", "approve", name, node=node).returncode == 0, "the approval")
-
-
-def workspaces(cluster, name, node):
-    return [*(cluster[node].config.state / "trainer" / "programs").glob(f"{name}-*")]
 
 
 def failure_at(cluster, name, node):

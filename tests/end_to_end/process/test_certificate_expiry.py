@@ -18,7 +18,7 @@ from appliance.site.client import SOCKET
 from p2pfl_node import Node
 from tests.corporate_ca import CorporateCA, pem
 from tests.end_to_end.process.cluster import NodeProcess
-from tests.end_to_end.process.test_numpy_sites import SITE
+from tests.end_to_end.process.numpy_sites_helpers import SITE
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 

@@ -12,27 +12,9 @@ import pytest
 from appliance.protocol.settings import Rounds
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, digest, plan
+from tests.end_to_end.process.cluster_helpers import LINEAGE_KEYS, STATUS_KEYS
 from tests.end_to_end.process.waiting import until
 from tests.unit.backup.sites import find_unlisted
-
-STATUS_KEYS = {
-    "node",
-    "role",
-    "term",
-    "leader",
-    "participant",
-    "aggregator",
-    "round",
-    "model",
-    "peers",
-    "period_left_s",
-    "ready",
-    "version",
-}
-"""What scripts rely on (docs/reference/operator-api.md)."""
-LINEAGE_KEYS = {
-    *("version", "round", "term", "leader", "digest", "updates", "members", "samples", "metrics", "committed_at")
-}
 
 
 def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: MakeCluster) -> None:

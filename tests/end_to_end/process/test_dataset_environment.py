@@ -1,11 +1,7 @@
 """Two datasets of a real node have their own interpreters, variables and links."""
 
 import contextlib
-import site
-import sysconfig
-import venv
 import zipfile
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,7 +10,8 @@ from msgspec.structs import replace
 from appliance.protocol.settings import Data
 from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_bundles import edit, workspaces
+from tests.end_to_end.process.bundles_helpers import edit, workspaces
+from tests.end_to_end.process.dataset_environment_helpers import create_python
 from tests.end_to_end.process.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(400)]
@@ -36,16 +33,6 @@ assert "STEP" not in os.environ
 assert open("in/value").read() == "3"
 assert f"TOKEN={os.environ['TOKEN']}" in open("/proc/self/environ").read()
 """
-
-
-def create_python(prefix, module, *, has_libraries=True):
-    """Return the interpreter of a new environment with one module of its own."""
-    venv.create(prefix, symlinks=True)
-    packages = Path(sysconfig.get_path("purelib", "venv", vars={"base": str(prefix)}))
-    (packages / f"{module}.py").write_text("VALUE = 1.0")
-    if has_libraries:
-        (packages / "shared.pth").write_text("\n".join(site.getsitepackages()))
-    return prefix / "bin" / "python"
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from appliance.cli.main import main
 from appliance.protocol.settings import Data
 from appliance.study_setup.study_file import render_study, study_from_mapping
 from tests.end_to_end.process.cluster import plan
-from tests.end_to_end.process.test_model_schemas import make_study
+from tests.end_to_end.process.model_schemas_helpers import make_study
 
 
 @pytest.mark.release

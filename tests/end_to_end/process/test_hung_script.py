@@ -6,7 +6,7 @@ import os
 import pytest
 
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_script_end import edit, workspace
+from tests.end_to_end.process.script_end_helpers import edit, workspace
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(300)

@@ -14,20 +14,8 @@ from appliance.protocol.settings import Data
 from appliance.study_setup.study_file import load_study, read_initial_model, render_study, study_from_mapping
 from p2pfl_node import Node
 from tests.end_to_end.process.cluster import plan
+from tests.end_to_end.process.model_schemas_helpers import make_study
 from tests.end_to_end.process.waiting import until
-
-
-def make_study(name, last=0, initial=None, **options):
-    options = {"label": "sick", "classes": ["no", "yes"], "numbers": ["age", "weight"]} | options
-    return {
-        "name": name,
-        "initial": initial,
-        "task": {"name": "tabular", "data": "rows", "options": options},
-        "training": {"epochs": 5},
-        "rounds": {"last": last, "interval_s": 0.0},
-        "delivery": {"window_s": 0.0},
-        "privacy": {"exchange": "sealed", "trusted_sites": True},
-    }
 
 
 @pytest.mark.timeout(300)

@@ -13,19 +13,7 @@ from appliance.protocol.settings import Consensus, ExchangeName
 from appliance.site.client import SOCKET, Site
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import plan
-
-SITE = """
-import numpy as np
-from p2pfl_node import NodeGoneError, RoundOverError, Site
-
-with Site() as site:
-    while True:
-        try:
-            for work in site.work(initial={"w": np.zeros(8, np.float32)}):
-                work.submit({"w": work.weights["w"] + np.float32(0.125)}, samples=128)
-        except (NodeGoneError, RoundOverError):
-            continue
-"""
+from tests.end_to_end.process.numpy_sites_helpers import SITE
 
 
 @pytest.fixture

@@ -1,13 +1,9 @@
 """Programs without PyTorch's names, on three real nodes: roles, order, dtypes, follow-up studies and the loop's end."""
 
-from concurrent.futures import Future
-from threading import Thread
-
 import numpy as np
 import pytest
 
-from appliance.site.client import SOCKET
-from p2pfl_node import Site
+from tests.end_to_end.process.ported_programs_helpers import launch
 from tests.end_to_end.process.script_cluster import SHARED, ScriptCluster
 from tests.end_to_end.process.waiting import until
 
@@ -18,22 +14,6 @@ pytestmark = pytest.mark.timeout(300)
 def cluster(tmp_path_factory):
     with ScriptCluster.started(tmp_path_factory.mktemp("ported")) as cluster:
         yield cluster
-
-
-def launch(cluster, program):
-    """Run ``program(site)`` at each site, and return the futures of its results."""
-
-    def run(node, future):
-        try:
-            with Site(node.config.state / SOCKET) as site:
-                future.set_result(program(site))
-        except Exception as error:
-            future.set_exception(error)
-
-    futures = {name: Future() for name in cluster.nodes}
-    for name, future in futures.items():
-        Thread(target=run, args=(cluster[name], future), daemon=True).start()
-    return futures
 
 
 def run_study(cluster, name, program, *, rounds=(), **settings):

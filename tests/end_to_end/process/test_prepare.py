@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_bundles import edit
+from tests.end_to_end.process.bundles_helpers import edit
 from tests.end_to_end.process.waiting import until
 from tests.unit.environments.wheels import write_wheel
 

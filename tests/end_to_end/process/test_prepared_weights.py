@@ -6,7 +6,7 @@ import pytest
 
 from appliance.protocol.settings import Data
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_bundles import OTHERS, edit, workspaces
+from tests.end_to_end.process.bundles_helpers import OTHERS, edit, workspaces
 from tests.end_to_end.process.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]

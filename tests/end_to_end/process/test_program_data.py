@@ -6,7 +6,7 @@ import pytest
 
 from appliance.protocol.settings import Data
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_bundles import edit, new_script
+from tests.end_to_end.process.bundles_helpers import edit, new_script
 from tests.end_to_end.process.waiting import until
 from tests.unit.trainer.process.tables import export
 

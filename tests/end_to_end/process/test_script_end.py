@@ -7,6 +7,7 @@ import shlex
 import pytest
 
 from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.script_end_helpers import edit, workspace
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
@@ -38,15 +39,6 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-def edit(cluster, name, **values):
-    path = cluster.work_dir / f"{name}.toml"
-    text = path.read_text()
-    for key, value in {"last": 1, "interval_s": 0.0, **values}.items():
-        text, count = re.subn(rf"(?m)^(# )?{key} = .*$", f"{key} = {value}", text, count=1)
-        assert count, key
-    path.write_text(text)
-
-
 def new_script(cluster, name, **values):
     source = cluster.work_dir / f"{name}-source"
     source.mkdir()
@@ -54,11 +46,6 @@ def new_script(cluster, name, **values):
     cluster.run("study", "new", name, "--bundle", source, "--task", "train.py")
     edit(cluster, name, **values)
     return source / "train.py"
-
-
-def workspace(cluster, name, node):
-    [path] = (cluster[node].config.state / "trainer" / "programs").glob(f"{name}-*")
-    return path
 
 
 def has_note(cluster, name, node, words):

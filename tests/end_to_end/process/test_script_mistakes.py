@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_bundles import edit
+from tests.end_to_end.process.bundles_helpers import edit
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -15,8 +15,8 @@ from safetensors.torch import load_file
 from appliance.protocol.settings import Data
 from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.ported_programs_helpers import launch
 from tests.end_to_end.process.script_cluster import SHARED, ScriptCluster
-from tests.end_to_end.process.test_ported_programs import launch
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(900)

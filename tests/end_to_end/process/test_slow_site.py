@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.end_to_end.process.bundle_cluster import BundleCluster
-from tests.end_to_end.process.test_script_end import edit
+from tests.end_to_end.process.script_end_helpers import edit
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(600)

@@ -13,7 +13,7 @@ from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.process.table_memory import MAX_ATTEMPTS
-from tests.end_to_end.process.test_trainer import HANG_TIMEOUT_S, Trainer
+from tests.end_to_end.process.trainer_helpers import HANG_TIMEOUT_S, Trainer
 from tests.end_to_end.process.waiting import until
 
 FAULTY_READER = """

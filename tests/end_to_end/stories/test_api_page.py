@@ -19,7 +19,7 @@ from appliance.protocol.settings import Rounds
 from p2pfl_node import Node
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import NodeProcess, cli, plan
-from tests.end_to_end.process.test_cluster import LINEAGE_KEYS, STATUS_KEYS
+from tests.end_to_end.process.cluster_helpers import LINEAGE_KEYS, STATUS_KEYS
 from tests.end_to_end.process.waiting import until
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/operator-api.md").read_text(encoding="utf-8")

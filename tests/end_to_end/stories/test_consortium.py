@@ -19,6 +19,7 @@ import pytest
 from appliance.evidence import check
 from tests.corporate_ca import CorporateCA, pem
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.consortium_helpers import _fingerprint
 from tests.end_to_end.stories.machines import Machine, machines, needs_machines
 
 pytestmark = [needs_machines, pytest.mark.skipif(shutil.which("tinyproxy") is None, reason="needs tinyproxy")]
@@ -98,11 +99,6 @@ def _loans(seed: int) -> bytes:
         [("income", "debt", "repaid"), *((income, debt, int(income - 2.5 * debt > 0)) for income, debt in rows)]
     )
     return text.getvalue().encode()
-
-
-def _fingerprint(output: str) -> str:
-    """Return the last fingerprint that a command printed, as an operator would read it out."""
-    return shlex.quote(re.findall(r"(?:[0-9a-f]{4} ){9}[0-9a-f]{4}", output)[-1])
 
 
 @pytest.fixture

@@ -17,23 +17,10 @@ from playwright.sync_api import sync_playwright
 
 from tests.end_to_end.browser.conftest import CHROMIUM
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.demo_helpers import find_processes
 
 DEMO = [sys.executable, "-m", "appliance.cli.main", "demo", "--nodes", "3"]
 COMMAND = [*DEMO, "--rounds", "5", "--keep"]
-
-
-def find_processes(folder: Path) -> list[int]:
-    """Return the processes whose command line names the folder."""
-    pids = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                command = (entry / "cmdline").read_bytes()
-            except OSError:
-                continue
-            if str(folder).encode() in command and b"demo" not in command.split(b"\0"):
-                pids.append(int(entry.name))
-    return pids
 
 
 @pytest.mark.release

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -11,9 +10,7 @@ from appliance.local.cluster_checks import wait_until
 from appliance.sdk.views.status import Status
 from p2pfl_node import Node
 from tests.end_to_end.process.cluster import cli
-
-EXAMPLES = Path(__file__).parents[3] / "examples"
-SITES = 3
+from tests.end_to_end.stories.examples_helpers import EXAMPLES, SITES
 
 
 @pytest.mark.release

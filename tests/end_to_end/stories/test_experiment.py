@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.process.waiting import until
-from tests.end_to_end.stories.test_demo import find_processes
+from tests.end_to_end.stories.demo_helpers import find_processes
 
 
 @pytest.mark.release

@@ -22,7 +22,7 @@ from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.local.demo.survival.patients import generate_patients, write_patients
 from appliance.sdk.client import NodeApi
 from p2pfl_node import Node, OperatorError
-from tests.end_to_end.stories.test_consortium import _fingerprint
+from tests.end_to_end.stories.consortium_helpers import _fingerprint
 from tests.ports import free_ports
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/proposals-and-variants.md"

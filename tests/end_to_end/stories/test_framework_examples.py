@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from tests.end_to_end.stories.test_tutorials import ROOT, _run_script
+from tests.end_to_end.stories.tutorials_helpers import ROOT, _run_script
 
 COMMANDS = f"""
 python {ROOT}/examples/digit_sites.py

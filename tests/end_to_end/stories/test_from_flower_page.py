@@ -6,7 +6,7 @@ import json
 import pytest
 from safetensors.numpy import load_file
 
-from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _run_script
+from tests.end_to_end.stories.tutorials_helpers import ROOT, _blocks, _run_script
 
 
 @pytest.mark.release

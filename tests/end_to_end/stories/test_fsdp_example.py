@@ -18,9 +18,9 @@ from appliance.protocol.settings import Privacy, Rounds
 from appliance.sdk.client import NodeApi
 from appliance.site.client import SOCKET
 from tests.end_to_end.process.waiting import until
+from tests.end_to_end.stories.examples_helpers import EXAMPLES, SITES
 from tests.end_to_end.stories.machines import connected_namespaces
 from tests.end_to_end.stories.own_trainers import cluster_with_trainers, trainer_output
-from tests.end_to_end.stories.test_examples import EXAMPLES, SITES
 from tests.ports import free_ports
 
 ROUNDS = 2

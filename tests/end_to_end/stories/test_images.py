@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _run_script
+from tests.end_to_end.stories.tutorials_helpers import ROOT, _blocks, _run_script
 
 
 @pytest.mark.release

@@ -21,7 +21,7 @@ import safetensors.numpy
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from tests.end_to_end.process.waiting import until
-from tests.end_to_end.stories.test_demo import find_processes
+from tests.end_to_end.stories.demo_helpers import find_processes
 from tests.unit.site.server import Node
 
 ROOT = Path(__file__).parents[3]

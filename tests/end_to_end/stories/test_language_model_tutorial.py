@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _missing_output, _run_script
+from tests.end_to_end.stories.tutorials_helpers import ROOT, _blocks, _missing_output, _run_script
 
 PAGE = "tutorials/language-model.md"
 SCORE_VALIDATION_SETS = """

@@ -12,7 +12,7 @@ from bench.peers.programs import Programs
 from bench.releases import Release
 from bench.synthetic_cluster import SyntheticCluster
 from tests.end_to_end.process.waiting import until
-from tests.unit.bench.test_links import needs_namespaces
+from tests.unit.bench.links_helpers import needs_namespaces
 
 MEGABYTES = 6
 LINKS = [Link(40, outbound_only=index > 1) for index in range(5)]

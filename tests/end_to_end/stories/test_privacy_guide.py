@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _missing_output, _run_script
+from tests.end_to_end.stories.tutorials_helpers import ROOT, _blocks, _missing_output, _run_script
 
 PAGE = "guides/differential-privacy.md"
 READ_DIGEST = r"digest=$(p2pfl-node study show private | grep -oP -- '--digest \K\w+' | tail -1)"

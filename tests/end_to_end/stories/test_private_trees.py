@@ -14,7 +14,7 @@ from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.trainer.privacy.accounting import compute_epsilon
 from appliance.trainer.privacy.ledger_entry import read_entries
 from p2pfl_node import read_features
-from tests.end_to_end.stories.test_trees import ROOT, run
+from tests.end_to_end.stories.trees_helpers import ROOT, run
 from tests.ports import free_ports
 
 ROUNDS = 33

@@ -7,7 +7,7 @@ import tomllib
 
 import pytest
 
-from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _run_script
+from tests.end_to_end.stories.tutorials_helpers import ROOT, _blocks, _run_script
 
 TASK = """
 import torch

@@ -18,7 +18,7 @@ from tests.end_to_end.process.script_cluster import ScriptCluster
 from tests.end_to_end.process.waiting import pass_time, until
 from tests.end_to_end.stories.slurm import PROGRAMS, running_slurm
 from tests.unit.site.server import Node
-from tests.unit.site.test_work_loop import order
+from tests.unit.site.work_loop_helpers import order
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, PROGRAMS)), reason="needs root, Slurm, MUNGE and iproute2"

@@ -11,19 +11,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from appliance.local.cluster import LocalCluster, cli_command
+from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.sdk.client import NodeApi
 from p2pfl_node import Node, read_features
+from tests.end_to_end.stories.trees_helpers import ROOT, run
 from tests.ports import free_ports
-
-ROOT = Path(__file__).parents[3]
-
-
-def run(command):
-    done = subprocess.run(cli_command(*command.split()), capture_output=True, text=True, timeout=200, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
 
 
 @pytest.mark.release

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, STATE, show
+from tests.end_to_end.system.commands_helpers import WORK, Machine
 from tests.end_to_end.system.guests import CACHE, Guest, sh, until
 from tests.end_to_end.system.repository import ROOT, VERSIONS
-from tests.end_to_end.system.test_commands import WORK, Machine
-from tests.end_to_end.system.test_trainer import DATA, TRAINER
+from tests.end_to_end.system.trainer_helpers import DATA, TRAINER
 
 INSTALL = f"""
 rpm -i --quiet /mnt/el8-provides-*.rpm /mnt/p2pfl-{{node,node-core,trainer}}-{VERSIONS[0]}-*.rpm

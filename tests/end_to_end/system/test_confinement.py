@@ -5,7 +5,7 @@ import pytest
 from tests.end_to_end.process.confined_code import SCRIPT, SCRIPT_SETTINGS, TASK, TASK_SETTINGS, probe, study_file
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, install_script, report
 from tests.end_to_end.system.guests import until
-from tests.end_to_end.system.test_trainer import DATA, TRAINER, TRAINER_STATE, site  # noqa: F401 - a fixture
+from tests.end_to_end.system.trainer_helpers import DATA, TRAINER, TRAINER_STATE, site  # noqa: F401 - a fixture
 
 OTHER = "/srv/data/psychiatry/rows"
 LEDGER = f"{TRAINER_STATE}/privacy/lock"

@@ -8,7 +8,7 @@ import pytest
 from tests.end_to_end.system.cluster import STATE, Cluster, install_script, report, show
 from tests.end_to_end.system.guests import CACHE, Guest, Lab, sh
 from tests.end_to_end.system.repository import VERSIONS
-from tests.end_to_end.system.test_trainer import TRAINER
+from tests.end_to_end.system.trainer_helpers import TRAINER
 
 TASK = """
 import torch

@@ -15,7 +15,7 @@ from tests.end_to_end.system.control import Control, host_variables
 from tests.end_to_end.system.guests import Guest, Lab, until
 from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, VERSIONS
 from tests.unit.analysis.statistics.public_tables import write_sites
-from tests.unit.analysis.statistics.test_textbook_analyses import assert_mayo_model
+from tests.unit.analysis.statistics.textbook_analyses_helpers import assert_mayo_model
 
 TABLE = "/var/lib/p2pfl-trainer/pbc.csv"
 LEDGERS = "/var/lib/p2pfl-trainer/privacy"

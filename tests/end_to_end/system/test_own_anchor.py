@@ -2,7 +2,7 @@
 
 from tests.end_to_end.process.waiting import until
 from tests.end_to_end.system.cluster import PKI, Cluster
-from tests.end_to_end.system.test_trainer import TRAINER, HardenedGuest, site  # noqa: F401 - a fixture
+from tests.end_to_end.system.trainer_helpers import TRAINER, HardenedGuest, site  # noqa: F401 - a fixture
 
 FOUND = """
 cd /root

@@ -1,7 +1,7 @@
 """Under the shipped units, the node may listen on port 443 and read its proxy credentials. The trainer may not."""
 
 from tests.end_to_end.system.cluster import CONFIGURATION, PKI, Cluster, show, train_single_node
-from tests.end_to_end.system.test_trainer import TRAINER, HardenedGuest, site  # noqa: F401 - a fixture
+from tests.end_to_end.system.trainer_helpers import TRAINER, HardenedGuest, site  # noqa: F401 - a fixture
 
 NET_BIND_SERVICE = 1 << 10
 SECRETS = (f"{PKI}/proxy", f"{PKI}/member/consensus.key")

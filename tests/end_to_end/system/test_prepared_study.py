@@ -9,10 +9,10 @@ import pytest
 from appliance.config.prepared import INSTALLED_PREPARED_DIR as PREPARED
 from tests.end_to_end.system import lora
 from tests.end_to_end.system.cluster import CONFIGURATION, report, show
+from tests.end_to_end.system.commands_helpers import WORK, Machine
 from tests.end_to_end.system.control import Control
 from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, ROOT
-from tests.end_to_end.system.test_commands import WORK, Machine
-from tests.end_to_end.system.test_trainer import TRAINER, TRAINER_STATE
+from tests.end_to_end.system.trainer_helpers import TRAINER, TRAINER_STATE
 
 DATA = "/srv/letters"
 SET_UP = f"""

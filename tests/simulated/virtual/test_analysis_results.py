@@ -3,10 +3,11 @@
 import pytest
 
 from appliance.common.errors import OperatorError
+from tests.simulated.virtual.analyses import analysis
+from tests.simulated.virtual.analyses_helpers import SITES, SLOW, assert_exact, sums, with_tables
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start
-from tests.simulated.virtual.test_analyses import SITES, SLOW, analysis, assert_exact, sums, with_tables
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
 
 
 @on_virtual_time

@@ -10,12 +10,12 @@ from appliance.evidence import check
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Rounds
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, running
+from tests.simulated.virtual.evidence_history_helpers import save
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import read_evidence, set_approval, start, submit_request, toy_study
-from tests.simulated.virtual.test_evidence_history import save
-from tests.simulated.virtual.test_recovery import recover
-from tests.simulated.virtual.test_study_archive import archived, delete, finished, restart
-from tests.simulated.virtual.test_trust_anchors import found, membership
+from tests.simulated.virtual.recovery_helpers import recover
+from tests.simulated.virtual.study_archive_helpers import archived, delete, finished, restart
+from tests.simulated.virtual.trust_anchors_helpers import found, membership
 
 OPTIONS = {"nodes": 4, "start": False, "consensus": SLOW_HEARTBEATS, "rounds": Rounds(last=2, interval_s=0.0)}
 

@@ -11,8 +11,8 @@ from appliance.protocol.operator_requests import AddMember, RemoveMember, Signed
 from appliance.protocol.settings import Privacy, Rounds
 from tests.simulated.virtual.byzantine import ATTACKS, UNUSED_ADDRESS, Adversary, encode_entry, run_history
 from tests.simulated.virtual.cluster import TOY, Cluster, running
+from tests.simulated.virtual.credentials_helpers import run_pki
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.test_credentials import run_pki
 
 SUM = Privacy(exchange="sum")
 SAMPLE = [

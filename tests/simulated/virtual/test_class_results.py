@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, toy_study
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
-from tests.simulated.virtual.test_study_rounds import ONE_ROUND
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
+from tests.simulated.virtual.study_rounds_helpers import ONE_ROUND
 
 
 @pytest.mark.ci_cases("sum")

@@ -5,8 +5,8 @@ from appliance.protocol.operator_requests import SetApproval
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import propose, start, submit_request, toy_study
+from tests.simulated.virtual.study_archive_helpers import delete
 from tests.simulated.virtual.table_studies import consortium
-from tests.simulated.virtual.test_study_archive import delete
 
 
 @on_virtual_time

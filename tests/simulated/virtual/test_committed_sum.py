@@ -6,22 +6,10 @@ import pytest
 
 from appliance.evidence import check
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.settings import Privacy, Rounds
-from tests.simulated.virtual.cluster import Cluster, running
+from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.committed_sum_helpers import SETTINGS, commit_masked_sum
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import read_evidence, set_approval, start, submit_request, toy_study
-
-SETTINGS = {"privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=10.0)}
-
-
-async def commit_masked_sum(cluster: Cluster):
-    """Wait for a masked sum and block its unmasking. Return the leader, and a function that unblocks it."""
-    leader = await cluster.wait_for_leader()
-    overrides = vars(cluster[leader]._dispatcher.handlers.secagg.aggregator)
-    overrides["advance"] = lambda: None
-    await cluster.until(lambda: cluster[leader]._core.studies.masked_sum)
-    await cluster.run(1)
-    return leader, lambda: overrides.pop("advance")
 
 
 @on_virtual_time

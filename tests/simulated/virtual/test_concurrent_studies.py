@@ -15,8 +15,8 @@ from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import set_approval, start, submit_request, toy_study
 from tests.simulated.virtual.site_faults import hang_training, slow_down_training
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
 from tests.simulated.virtual.table_studies import is_finished
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
 
 MOMENTUM = TaskSettings(name="toy:make_momentum", code=TOY.code)
 TABULAR = TaskSettings(name="toy:make_tabular", code=TOY.code)

@@ -1,44 +1,15 @@
 """A site whose data disagrees with the totals warns its own operator, and no other site is warned."""
 
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
-import numpy as np
 import pytest
 
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
-from tests.simulated.virtual.cluster import Cluster, running
+from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.data_checks_helpers import plan, warnings
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
-
-OPTIONS = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["income", "debt"], "hidden": [], "held_out": 0.5}
-
-
-def write_table(path: Path, seed: int, *, rows: int = 200, unit: float = 1, is_swapped: bool = False) -> Data:
-    rng = np.random.default_rng(seed)
-    labels = np.arange(rows) % 2
-    lines = (
-        f"{rng.normal(30 + 40 * label, 4):.1f},{rng.exponential(20) * unit:.1f},{['no', 'yes'][label ^ is_swapped]}\n"
-        for label in labels.tolist()
-    )
-    path.write_text("income,debt,repaid\n" + "".join(lines))
-    return Data(source="table", path=path)
-
-
-def plan(folder: Path, exchange: Literal["sum", "sealed"], last: int, *sites: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "nodes": len(sites),
-        "data_per_node": tuple(write_table(folder / f"{seed}.csv", seed, **site) for seed, site in enumerate(sites)),
-        "task": TaskSettings(name="tabular", data="table", options=OPTIONS),
-        "training": Training(learning_rate=0.3),
-        "rounds": Rounds(last=last, interval_s=0.0, quorum=len(sites)),
-        "privacy": Privacy(exchange=exchange),
-    }
-
-
-def warnings(cluster: Cluster) -> dict[str, str]:
-    return {node: text for node, faults in cluster.faults().items() for text in faults if text.startswith("data: ")}
 
 
 @pytest.mark.release

@@ -10,10 +10,10 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy
 from appliance.sdk.comparisons import compare_studies, compare_versions
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.data_checks_helpers import OPTIONS, plan, warnings, write_table
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import read_evidence, start, submit_request
-from tests.simulated.virtual.test_data_checks import OPTIONS, plan, warnings, write_table
-from tests.simulated.virtual.test_studies import wait_until_finished
+from tests.simulated.virtual.studies_helpers import wait_until_finished
 
 pytestmark = pytest.mark.slow
 CHANGED = DataState(revision=1, changes=1, validation_changes=1, uses_fallback=True)

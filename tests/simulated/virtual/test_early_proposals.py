@@ -15,12 +15,12 @@ from appliance.protocol.settings import Privacy, Rounds
 from appliance.trainer.trainer import Trainer
 from tests.results.workloads import training_round
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.faulty_sums_helpers import change_messages
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request
+from tests.simulated.virtual.shard_owners_helpers import assert_nobody_retrained, followers, intercept
+from tests.simulated.virtual.studies_helpers import wait_until_finished
 from tests.simulated.virtual.tables import table_plan
-from tests.simulated.virtual.test_faulty_sums import change_messages
-from tests.simulated.virtual.test_shard_owners import assert_nobody_retrained, followers, intercept
-from tests.simulated.virtual.test_studies import wait_until_finished
 
 PLAN = {"nodes": 4, "privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=120.0, grace_s=0.0)}
 

@@ -13,7 +13,7 @@ from appliance.protocol.study import Study
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import require_approval, set_approval, start, toy_study
-from tests.simulated.virtual.test_studies import SHORT, lineage, wait_until_finished
+from tests.simulated.virtual.studies_helpers import SHORT, lineage, wait_until_finished
 
 Exchange = Literal["sealed", "sum"]
 DEADLINE_S = 60.0

@@ -26,6 +26,7 @@ from appliance.protocol.settings import Privacy, Rounds
 from tests.archives import DATA_FILTER
 from tests.compatibility.releases.stored import HERE
 from tests.simulated.virtual.cluster import Cluster, running
+from tests.simulated.virtual.evidence_helpers import ROOT, Payload, verify
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import (
     read_evidence,
@@ -36,9 +37,7 @@ from tests.simulated.virtual.operators import (
     toy_study,
 )
 
-Payload = dict[str, Any]
 pack, unpack = msgspec.msgpack.encode, msgspec.msgpack.decode
-ROOT = check.RootOfTrust([["node0", "node1", "node2", "node3"]])
 
 
 def forge(evidence: dict[str, Any], change: Callable[[Payload], Payload | None]) -> dict[str, Any]:
@@ -192,11 +191,6 @@ async def test_checker_detects_tampered_evidence(tmp_path: Path) -> None:
     file.write_bytes(content)
     with pytest.raises(check.VerificationError, match="not a version"):
         list(check.check(file, authority, [file]))
-
-
-def verify(directory: Path, evidence: Payload, root: check.RootOfTrust | None = ROOT) -> list[str]:
-    (directory / "evidence.json").write_text(json.dumps(evidence))
-    return check.check(directory / "evidence.json", directory / "c/node0/tls/ca.pem", [], root=root)
 
 
 def assert_accepted_by_0_2(directory: Path) -> None:

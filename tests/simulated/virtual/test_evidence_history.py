@@ -6,46 +6,29 @@ import shutil
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 
-from appliance.cli.evidence import evidence as evidence_command
 from appliance.cluster.pki import consensus_signer
 from appliance.cluster.pki.authority import Authority
 from appliance.cluster.pki.trust_store import revoke
 from appliance.common.ids import NodeName
-from appliance.config.cluster_file import ClusterFile, encode_file
 from appliance.evidence import check, store
 from appliance.protocol.operator_requests import RemoveMember, SetStudyState
-from appliance.sdk.client import NodeApi
 from tests.anchors import found as found_with
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.consortium import Consortium
+from tests.simulated.virtual.credentials_helpers import renew, run_pki
+from tests.simulated.virtual.evidence_history_helpers import export, report, run_command, save
+from tests.simulated.virtual.long_study_helpers import allow_gaps
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import read_evidence, start, submit_request, toy_study
-from tests.simulated.virtual.test_credentials import renew, run_pki
-from tests.simulated.virtual.test_long_study import allow_gaps, reduce_limits
-from tests.simulated.virtual.test_trust_anchors import (
+from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.trust_anchors_helpers import (
     FOUNDERS,
     found,
     install_certificate,
     membership,
     rotate_consensus_key,
 )
-
-
-async def export(cluster: Cluster, name: NodeName, study: str = "toy") -> Path:
-    path = cluster.folder / f"{name}-{study}-{len(list(cluster.folder.glob('*.json')))}.json"
-    path.write_bytes(await read_evidence(cluster, name, study))
-    return path
-
-
-def save(cluster: Cluster, file: ClusterFile, name: str) -> Path:
-    (cluster.folder / name).write_bytes(encode_file(file))
-    return cluster.folder / name
-
-
-def report(evidence: Path, root_file: Path | None, **options) -> str:
-    return "\n".join(check.check(evidence, root_file, [], **options))
+from tests.unit.federation.studies.thinning_helpers import reduce_limits
 
 
 def edited(evidence: Path, edit) -> Path:
@@ -53,15 +36,6 @@ def edited(evidence: Path, edit) -> Path:
     edit(content)
     evidence.with_suffix(".edited").write_text(json.dumps(content))
     return evidence.with_suffix(".edited")
-
-
-def run_command(evidence: Path, name: NodeName, *options: str) -> Result:
-    """Run ``p2pfl-node evidence`` with a node's configuration, as if the node had sent this file."""
-    folder = evidence.parent
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NodeApi, "evidence_chunks", lambda *_, **__: [evidence.read_bytes()])
-        files = ["--config", str(folder / "c" / name / "node.toml"), "--out", str(folder / "out"), "--force"]
-        return CliRunner().invoke(evidence_command, ["toy", *files, *options], catch_exceptions=False)
 
 
 async def start_next_study(cluster: Cluster, name: NodeName = "node0") -> None:

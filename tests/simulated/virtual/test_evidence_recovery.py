@@ -28,11 +28,11 @@ from appliance.protocol.study import InitialModel, Study
 from tests.anchors import create_member
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.simulated.virtual.consortium import Consortium
+from tests.simulated.virtual.evidence_history_helpers import export, report, run_command, save
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import read_evidence, submit_request
-from tests.simulated.virtual.test_evidence_history import export, report, run_command, save
-from tests.simulated.virtual.test_recovery import recover
-from tests.simulated.virtual.test_trust_anchors import FOUNDERS, found, membership
+from tests.simulated.virtual.recovery_helpers import recover
+from tests.simulated.virtual.trust_anchors_helpers import FOUNDERS, found, membership
 
 TERM = 1_000_001
 OPTIONS = {"nodes": 4, "rounds": Rounds(last=100, interval_s=3.0), "consensus": SLOW_HEARTBEATS}

@@ -8,8 +8,8 @@ import pytest
 from tests.simulated.virtual.certificates import expire_certificate, renew_certificate
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.consortium import Consortium
+from tests.simulated.virtual.credentials_helpers import renew, run_pki
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.test_credentials import renew, run_pki
 
 HANDOVER_S = 5.0
 

@@ -12,9 +12,10 @@ from appliance.federation.studies.state import PAUSED_AFTER_FAILURES
 from appliance.protocol.model_metadata import Norms
 from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.secagg_messages import MaskedRanges, Ranges, SharesMissing, SharesStored
-from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
+from appliance.protocol.settings import Aggregation, Privacy, Training
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.earlier_release import running_earlier
+from tests.simulated.virtual.faulty_sums_helpers import all_up, change_messages, rounds, wait_for_end
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, set_approval, submit_request
 from tests.simulated.virtual.site_faults import claim_metrics, claim_rows, mask_garbage, scale_updates
@@ -24,16 +25,8 @@ SHARED = Privacy("sum", site_metrics="shared")
 WITH_AND_WITHOUT_SITE_METRICS = pytest.mark.parametrize("privacy", [SUM, SHARED], ids=["hidden", "shared"])
 
 
-def rounds(last=None, **settings):
-    return Rounds(**{"last": last, "interval_s": 0.0, "deadline_s": 4.0, **settings})
-
-
 def study(cluster):
     return cluster[cluster.leader]._core.studies.by_name["toy"]
-
-
-async def all_up(cluster):
-    await cluster.until(lambda: len(cluster.up) == len(cluster.configs))
 
 
 async def follower_after_round(cluster, round_):
@@ -41,25 +34,9 @@ async def follower_after_round(cluster, round_):
     return min(cluster.configs.keys() - {await cluster.wait_for_leader()})
 
 
-async def wait_for_end(cluster):
-    await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].is_tally, within_s=60)
-
-
 def trained(cluster):
     """Return the models of the training rounds: all with updates but the statistics round and the final evaluation."""
     return [model for model in cluster.lineage if model.updates and not model.is_tally][1:]
-
-
-def change_messages(cluster, name, change):
-    """Pass each message of a node through ``change(peer, message)``, which returns None to drop it."""
-    mesh = cluster[name]._services.mesh
-    send = mesh.send
-
-    def send_changed(peer, message, *others):
-        if (changed := change(peer, message)) is not None:
-            send(peer, changed, *others)
-
-    vars(mesh)["send"] = send_changed
 
 
 @pytest.mark.release

@@ -13,10 +13,10 @@ from appliance.sdk.tracking.csv_table import render_csv
 from appliance.sdk.tracking.results import study_results
 from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.committed_sum_helpers import commit_masked_sum
+from tests.simulated.virtual.faulty_sums_helpers import all_up, rounds, wait_for_end
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.test_committed_sum import commit_masked_sum
-from tests.simulated.virtual.test_faulty_sums import all_up, rounds, wait_for_end
-from tests.simulated.virtual.test_study_archive import archived, consortium, delete
+from tests.simulated.virtual.study_archive_helpers import archived, consortium, delete
 
 
 @pytest.mark.release

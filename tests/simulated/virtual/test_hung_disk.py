@@ -7,7 +7,7 @@ import pytest
 from appliance.protocol.settings import Privacy, Rounds
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.test_watchdog import WATCHDOG_S, systemd  # noqa: F401 - a fixture
+from tests.simulated.virtual.watchdog_helpers import WATCHDOG_S, systemd  # noqa: F401 - a fixture
 
 LONG_ROUNDS = Rounds(interval_s=4.0, deadline_s=600.0, grace_s=0.0)
 

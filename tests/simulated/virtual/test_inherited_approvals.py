@@ -7,8 +7,8 @@ from appliance.protocol.settings import Rounds
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, require_approval, set_approval, submit_request
-from tests.simulated.virtual.test_study_archive import restart, views
-from tests.simulated.virtual.test_trust_anchors import FOUNDERS, found, membership
+from tests.simulated.virtual.study_archive_helpers import restart, views
+from tests.simulated.virtual.trust_anchors_helpers import FOUNDERS, found, membership
 
 OPTIONS = {"nodes": 4, "start": False, "consensus": SLOW_HEARTBEATS, "rounds": Rounds(last=100, interval_s=5.0)}
 

@@ -4,9 +4,9 @@ import pytest
 
 from appliance.protocol.operator_requests import SetStudyState
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.data_checks_helpers import plan, write_table
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
-from tests.simulated.virtual.test_data_checks import plan, write_table
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from appliance.protocol.operator_requests import AddMember
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, start, submit_request
-from tests.simulated.virtual.test_reverted_ledger import charged_sites, ledgers, private_study, revert
-from tests.simulated.virtual.test_study_sites import idle_cluster, trained, until_finished
+from tests.simulated.virtual.reverted_ledger_helpers import charged_sites, ledgers, private_study, revert
+from tests.simulated.virtual.study_sites_helpers import idle_cluster, trained, until_finished
 
 
 async def start_and_remove_site(cluster, **settings):

@@ -18,8 +18,8 @@ from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import LARGE_TOY, TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start
+from tests.simulated.virtual.studies_helpers import SHORT, lineage, wait_until_finished
 from tests.simulated.virtual.tables import table_plan
-from tests.simulated.virtual.test_studies import SHORT, lineage, wait_until_finished
 
 SITES = 5
 MAX_VECTORS = 2.5

@@ -1,38 +1,15 @@
 """Whole nodes with reduced limits: a thinned lineage survives restarts and transfers, and serves old models."""
 
-from types import SimpleNamespace
-
 import pytest
-from msgspec.structs import replace
 
 from appliance.cli.model.lineage_table import describe_gaps
 from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.settings import Aggregation, Models, Rounds
 from tests.simulated.virtual.cluster import running
-from tests.simulated.virtual.invariants import Invariants
+from tests.simulated.virtual.long_study_helpers import allow_gaps
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
-from tests.unit.federation.studies.test_thinning import reduce_limits
-
-
-def allow_gaps(monkeypatch):
-    """Check each retained entry against the committed one, and give the other invariants the complete lineage."""
-    check_study = Invariants._check_study
-
-    def check_with_gaps(self, state):
-        known, head = self.lineages.get((state.study.name, state.started_by, state.started_at), []), state.lineage.head
-        if head is None or head.version != len(known):
-            return check_study(self, state)
-        for model in state.lineage.models[:-1]:
-            assert replace(model, judged=None) == replace(known[model.version], judged=None)
-        complete = SimpleNamespace(head=head, models=[*known, head], entries=[*known, head])
-        lineage, state.lineage = state.lineage, complete
-        try:
-            return check_study(self, state)
-        finally:
-            state.lineage = lineage
-
-    monkeypatch.setattr(Invariants, "_check_study", check_with_gaps)
+from tests.unit.federation.studies.thinning_helpers import reduce_limits
 
 
 @pytest.mark.release

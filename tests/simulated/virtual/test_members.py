@@ -13,22 +13,13 @@ from appliance.protocol.operator_requests import AddMember, RemoveMember
 from appliance.protocol.settings import Rounds
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.members_helpers import configure_as_joining
 from tests.simulated.virtual.operators import remove_member, submit_request
 
 FOUNDERS = ("node0", "node1", "node2")
 NEW = "node3"
 LONG_DEADLINE = Rounds(interval_s=0, deadline_s=600, grace_s=0)
 """A round that waits for this deadline times the test out."""
-
-
-def configure_as_joining(cluster: Cluster, new: NodeName) -> AddMember:
-    """Configure a node as joining, and remove it from the others' configuration. Return the request that adds it."""
-    settings = cluster.configs[new].cluster
-    others = {name: member for name, member in settings.members.items() if name != new}
-    cluster.configure(others, cluster=msgspec.structs.replace(settings, members=others))
-    cluster.configure([new], cluster=msgspec.structs.replace(settings, join=True))
-    address = settings.members[new]
-    return AddMember(new, address.host, address.mesh_port, address.consensus_port)
 
 
 @on_virtual_time

@@ -17,6 +17,7 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Aggregation, Privacy, Rounds
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.members_helpers import configure_as_joining
 from tests.simulated.virtual.operators import (
     read_evidence,
     remove_member,
@@ -26,7 +27,6 @@ from tests.simulated.virtual.operators import (
     submit_request,
     toy_study,
 )
-from tests.simulated.virtual.test_members import configure_as_joining
 
 ROUNDS = Rounds(interval_s=20.0, deadline_s=10.0)
 THREE_ROUNDS = replace(ROUNDS, interval_s=0.0, last=3)

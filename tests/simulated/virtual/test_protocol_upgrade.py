@@ -14,6 +14,7 @@ from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.earlier_release import protocols, running_earlier
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.members_helpers import configure_as_joining
 from tests.simulated.virtual.operators import (
     remove_member,
     require_approval,
@@ -23,7 +24,6 @@ from tests.simulated.virtual.operators import (
     toy_study,
 )
 from tests.simulated.virtual.restores import is_restoring, restore
-from tests.simulated.virtual.test_members import configure_as_joining
 
 SUM = {"nodes": 4, "privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=30.0, quorum=4)}
 FIRST_THREE = ("node0", "node1", "node2")

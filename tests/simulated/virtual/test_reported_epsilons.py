@@ -9,9 +9,9 @@ from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Privacy
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.earlier_release import EarlierRelease
+from tests.simulated.virtual.faulty_sums_helpers import all_up, rounds, wait_for_end
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.restores import restore
-from tests.simulated.virtual.test_faulty_sums import all_up, rounds, wait_for_end
 
 SITE = "node1"
 PRIVACY = {

@@ -7,13 +7,15 @@ from appliance.federation.secagg import participant_handler as secagg_participan
 from appliance.federation.secagg.aggregator import SecAggCollector
 from appliance.protocol.operator_requests import AddMember, RollBack, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
-from tests.simulated.virtual import test_analyses as analyses
+from tests.simulated.virtual.analyses import analysis
+from tests.simulated.virtual.analyses_helpers import assert_exact, sums, with_tables
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.earlier_release import running_earlier
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, start, submit_request
+from tests.simulated.virtual.recovery_helpers import recover, rejoin
 from tests.simulated.virtual.restores import is_demoted, is_restoring, restore
-from tests.simulated.virtual.test_recovery import recover, rejoin
+from tests.simulated.virtual.studies_helpers import wait_until_finished
 
 SUM = {"nodes": 4, "privacy": Privacy("sum"), "training_s": lambda *_: 3.0}
 """Training outlasts a demotion, so a restored site can't complete a round before it."""
@@ -106,30 +108,30 @@ async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monk
 @pytest.mark.release
 @on_virtual_time
 async def test_analysis_waits_for_demoted_site(tmp_path):
-    async with analyses.with_tables(tmp_path) as cluster:
-        await analyses.wait_until_finished(cluster, "toy")
+    async with with_tables(tmp_path) as cluster:
+        await wait_until_finished(cluster, "toy")
         site, backup = await lose_follower(cluster)
-        await start(cluster, cluster.leader, analyses.analysis())
+        await start(cluster, cluster.leader, analysis())
         await demote(cluster, site, backup)
-        assert not analyses.sums(cluster)
+        assert not sums(cluster)
         assert_waits_for(cluster, site, "analysis-waiting", "study stop")
-        await analyses.assert_exact(cluster)
+        await assert_exact(cluster)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("restores", [1, 2])
 @on_virtual_time
 async def test_analysis_that_began_after_the_backup_continues(tmp_path, restores):
-    async with analyses.with_tables(tmp_path) as cluster:
-        await analyses.wait_until_finished(cluster, "toy")
+    async with with_tables(tmp_path) as cluster:
+        await wait_until_finished(cluster, "toy")
         site = max(cluster.configs.keys() - {cluster.leader})
         backup = cluster.copy(site)
-        await start(cluster, cluster.leader, analyses.analysis())
-        await cluster.until(lambda: analyses.sums(cluster))
+        await start(cluster, cluster.leader, analysis())
+        await cluster.until(lambda: sums(cluster))
         for _ in range(restores):
             await restore(cluster, site, backup)
             await cluster.until(lambda: not is_restoring(cluster, site))
-        await analyses.assert_exact(cluster)
+        await assert_exact(cluster)
 
 
 @pytest.mark.release

@@ -16,9 +16,9 @@ from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import require_approval, set_approval, start
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
-from tests.simulated.virtual.test_study_rounds import ONE_ROUND
-from tests.simulated.virtual.test_validation_sites import make_study
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
+from tests.simulated.virtual.study_rounds_helpers import ONE_ROUND
+from tests.simulated.virtual.validation_sites_helpers import make_study
 
 ROWS = {
     name: draw(np.random.default_rng(index), rows, 0.3)

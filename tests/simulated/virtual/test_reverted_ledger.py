@@ -9,32 +9,12 @@ from msgspec.structs import replace
 from appliance.cli import backup
 from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.settings import Privacy
-from appliance.trainer.privacy.restore_record import read_record
+from tests.simulated.virtual.faulty_sums_helpers import rounds
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request
-from tests.simulated.virtual.test_faulty_sums import rounds
-from tests.simulated.virtual.test_study_archive import archived, consortium, delete
-from tests.simulated.virtual.test_study_sites import idle_cluster, study_of, trained, until_finished
-
-
-def private_study(name, **settings):
-    study = study_of(name, **settings)
-    return replace(study, privacy=replace(study.privacy, epsilon=1.0, trusted_sites=True))
-
-
-def ledgers(cluster, node):
-    return cluster.configs[node].state / "trainer" / "privacy"
-
-
-def charged_sites(cluster):
-    return [node for node in cluster.configs if read_record(ledgers(cluster, node)).exhausted]
-
-
-def revert(cluster, node, snapshot=None):
-    shutil.rmtree(ledgers(cluster, node))
-    if snapshot is not None:
-        shutil.copytree(snapshot, ledgers(cluster, node))
-    cluster[node]._services.trainer.restart()
+from tests.simulated.virtual.reverted_ledger_helpers import charged_sites, ledgers, private_study, revert
+from tests.simulated.virtual.study_archive_helpers import archived, consortium, delete
+from tests.simulated.virtual.study_sites_helpers import idle_cluster, trained, until_finished
 
 
 @pytest.mark.release

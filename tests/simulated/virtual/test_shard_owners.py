@@ -14,6 +14,7 @@ from appliance.protocol.transfer_messages import BlobRequest
 from appliance.system.checksummed import Absent
 from tests.simulated.virtual.cluster import LARGE_TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.shard_owners_helpers import assert_nobody_retrained, followers, intercept
 
 DEADLINE_S = 60.0
 
@@ -23,27 +24,8 @@ def sharded_cluster(folder, grace_s=UNSET, **settings):
     return running(folder, task=LARGE_TOY, privacy=Privacy("sum"), rounds=rounds, **settings)
 
 
-def followers(cluster):
-    return [name for name in cluster.configs if name != cluster.leader]
-
-
 def owners(cluster):
     return cluster[cluster.leader]._dispatcher.handlers.transfers.shards._current.sum.cohort.owners
-
-
-def intercept(cluster, name, change):
-    """Pass each blob that a node serves through ``change(peer, request, blob)``."""
-    blobs = cluster[name]._services.mesh.transfers.blobs
-    honest = blobs._open_blob
-
-    async def open_blob(peer, request):
-        return await change(peer, request, await honest(peer, request))
-
-    blobs._open_blob = open_blob
-
-
-def assert_nobody_retrained(cluster):
-    assert not cluster.find_logs("repeating training")
 
 
 @on_virtual_time

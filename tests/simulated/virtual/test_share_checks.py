@@ -12,10 +12,10 @@ from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Tra
 from appliance.protocol.study import Study
 from appliance.trainer.process.analysis_loader import load_rows
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.data_checks_helpers import warnings
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start
-from tests.simulated.virtual.test_data_checks import warnings
-from tests.simulated.virtual.test_studies import wait_until_finished
+from tests.simulated.virtual.studies_helpers import wait_until_finished
 
 FAULTS = {
     "death": lambda frame: 1 - frame.death,

@@ -5,15 +5,14 @@ from msgspec.structs import replace
 
 from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.protocol.operator_requests import RollBack, SetStudyState
-from appliance.protocol.settings import Aggregation, Rounds
+from appliance.protocol.settings import Aggregation
 from tests.simulated.virtual import site_faults
-from tests.simulated.virtual.cluster import TOY, running
+from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request, toy_study
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
+from tests.simulated.virtual.study_rounds_helpers import ONE_ROUND, TABULAR_TOY
 
-ONE_ROUND = Rounds(last=1, interval_s=0.0, deadline_s=60.0)
-TABULAR_TOY = replace(TOY, name="toy:make_tabular")
 both_exchanges = pytest.mark.parametrize("exchange", ["sealed", "sum"])
 
 

@@ -5,43 +5,22 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.operator_requests import RemoveMember, RollBack, SetStudyState
-from appliance.protocol.settings import Rounds
-from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import require_approval, set_approval, start, submit_request, toy_study
+from tests.simulated.virtual.operators import require_approval, set_approval, start, submit_request
+from tests.simulated.virtual.study_sites_helpers import (
+    DEADLINE_S,
+    idle_cluster,
+    study_of,
+    trained,
+    until_finished,
+    view,
+)
 
 SITES = ("node0", "node1", "node2")
-DEADLINE_S = 20.0
-
-
-def study_of(name, sites=None, *, last=2, exchange="sum", **rounds):
-    study = toy_study(name, exchange=exchange)
-    privacy = replace(study.privacy, sites=sites) if sites else study.privacy
-    return replace(study, privacy=privacy, rounds=Rounds(last=last, interval_s=0.0, deadline_s=DEADLINE_S, **rounds))
-
-
-def idle_cluster(folder, **settings):
-    return running(folder, rounds=Rounds(last=1, interval_s=0.0), **settings)
-
-
-def view(cluster, node, name):
-    return next((each for each in cluster[node].status().studies if each.name == name), None)
 
 
 def problems(cluster, node, name):
     return [each for each in cluster[node].status().problems if each.study == name]
-
-
-async def until_finished(cluster, name, within_s=120.0):
-    def is_finished(node):
-        state = node._core.studies.by_name.get(name)
-        return state is not None and state.state == "finished"
-
-    await cluster.until(lambda: cluster.up and all(map(is_finished, cluster.up.values())), within_s)
-
-
-def trained(cluster, name):
-    return [model for model in cluster.lineage if model.study == name and model.updates]
 
 
 @pytest.mark.release

@@ -11,9 +11,9 @@ from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start
-from tests.simulated.virtual.test_studies import wait_until_finished
-from tests.simulated.virtual.test_study_rounds import ONE_ROUND
-from tests.simulated.virtual.test_validation_sites import make_study
+from tests.simulated.virtual.studies_helpers import wait_until_finished
+from tests.simulated.virtual.study_rounds_helpers import ONE_ROUND
+from tests.simulated.virtual.validation_sites_helpers import make_study
 
 
 def report_metrics(node, report):

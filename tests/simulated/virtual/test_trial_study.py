@@ -9,10 +9,10 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Rounds
 from appliance.protocol.study import TRIAL_GRACE_S
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.committed_sum_helpers import SETTINGS, commit_masked_sum
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import require_approval, set_approval, start, submit_request, toy_study
-from tests.simulated.virtual.test_committed_sum import SETTINGS, commit_masked_sum
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
 
 HOURLY = Rounds(interval_s=3600.0, deadline_s=60.0)
 

@@ -5,10 +5,10 @@ import pytest
 from appliance.sdk.review.builder import build_review
 from appliance.site.dry_runs import DryRunResult
 from tests.simulated.virtual.analyses import analysis
+from tests.simulated.virtual.analyses_helpers import assert_exact, sums, with_tables
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import set_approval, start
-from tests.simulated.virtual.test_analyses import assert_exact, sums, with_tables
-from tests.simulated.virtual.test_studies import wait_until_finished
+from tests.simulated.virtual.studies_helpers import wait_until_finished
 
 
 @pytest.mark.release

@@ -12,11 +12,11 @@ from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
 from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.data_checks_helpers import plan, write_table
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.members_helpers import configure_as_joining
 from tests.simulated.virtual.operators import start, submit_request
-from tests.simulated.virtual.test_data_checks import plan, write_table
-from tests.simulated.virtual.test_members import configure_as_joining
-from tests.simulated.virtual.test_studies import wait_until_finished
+from tests.simulated.virtual.studies_helpers import wait_until_finished
 
 pytestmark = pytest.mark.slow
 TRAINERS = ["node0", "node1", "node2"]

@@ -6,25 +6,16 @@ from msgspec.structs import replace
 
 from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
-from appliance.protocol.settings import Privacy
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import require_approval, set_approval, start, toy_study
-from tests.simulated.virtual.test_studies import lineage, wait_until_finished
-from tests.simulated.virtual.test_study_rounds import ONE_ROUND, TABULAR_TOY
+from tests.simulated.virtual.operators import require_approval, set_approval, start
+from tests.simulated.virtual.studies_helpers import lineage, wait_until_finished
+from tests.simulated.virtual.study_rounds_helpers import ONE_ROUND
 from tests.simulated.virtual.threads import virtual_sleep
+from tests.simulated.virtual.validation_sites_helpers import make_study
 
 TRAINERS = "node0", "node1", "node2"
-
-
-def make_study(name, *validation_only, last=3, site_metrics="shared", **privacy):
-    study = toy_study(name, last, task=TABULAR_TOY, exchange="sum")
-    return replace(
-        study,
-        rounds=replace(study.rounds, validation_only=validation_only or UNSET),
-        privacy=Privacy(**{"exchange": "sum", "site_metrics": site_metrics, **privacy}),
-    )
 
 
 def digests(cluster, study):

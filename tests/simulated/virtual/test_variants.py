@@ -13,6 +13,7 @@ from appliance.protocol.approval_terms import Original
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from tests.simulated.virtual.evidence_helpers import verify
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import (
     propose,
@@ -23,8 +24,7 @@ from tests.simulated.virtual.operators import (
     submit_request,
 )
 from tests.simulated.virtual.restores import restore
-from tests.simulated.virtual.test_evidence import verify
-from tests.simulated.virtual.test_study_sites import idle_cluster, trained, until_finished, view
+from tests.simulated.virtual.study_sites_helpers import idle_cluster, trained, until_finished, view
 
 SITES = ("node0", "node1", "node2", "node3")
 OPTIONS = {"label": "y", "classes": ["0", "1"], "numbers": ["a", "b"], "hidden": [4], "split": {"group": "id"}}

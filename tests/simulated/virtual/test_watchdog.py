@@ -1,24 +1,15 @@
 """A node pings the systemd watchdog as long as it is responsive."""
+# ruff: noqa: F811 - imported fixtures
 
-from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
 
 from tests.end_to_end.process.systemd import Systemd
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
-
-WATCHDOG_S = 30.0
-
-
-@pytest.fixture
-def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Systemd]:
-    listener = Systemd(tmp_path / "notify")
-    monkeypatch.setenv("NOTIFY_SOCKET", str(listener.path))
-    monkeypatch.setenv("WATCHDOG_USEC", str(int(WATCHDOG_S * 1e6)))
-    yield listener
-    listener.close()
+from tests.simulated.virtual.watchdog_helpers import (
+    WATCHDOG_S,
+    systemd,  # noqa: F401 - a fixture
+)
 
 
 @on_virtual_time

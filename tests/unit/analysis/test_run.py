@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from appliance.aggregation.wide_ring import to_words
-from appliance.analysis.history import NoHistory
 from appliance.analysis.interface import AnalysisError, together
 from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import Run, recompute, run_locally
@@ -18,21 +17,9 @@ from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.masking import Masks
 from appliance.protocol.transcript import MAX_SUMS, Contribution, Transcript
+from tests.unit.analysis.run_helpers import SITES, Column
 
 EMPTY = Transcript("sha256:" + "0" * 64)
-
-
-class Column:
-    history = NoHistory()
-
-    def __init__(self, *values):
-        self._values = values
-
-    def numbers(self, _):
-        return np.array(self._values, np.float64)
-
-
-SITES = {"a": Column(1.0, 2.0), "b": Column(-4.0), "c": Column(0.5)}
 
 
 def total(rows, _):

@@ -9,8 +9,8 @@ from appliance.common.errors import PrivacyError
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from appliance.trainer.privacy.ledger_entry import LedgerEntry, read_entries
 from appliance.trainer.privacy.restore_record import RestoreRecord, read_record, write_record
+from tests.unit.backup.ledgers_helpers import LOST, NEW, OLD, PLAN
 from tests.unit.backup.sites import run, tree
-from tests.unit.backup.test_ledgers import LOST, NEW, OLD, PLAN
 
 
 class Trainer:

@@ -12,17 +12,11 @@ from appliance.config.config import load
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import SiteView
-from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from appliance.trainer.privacy.ledger_entry import LedgerEntry
 from appliance.trainer.privacy.restore_record import write_record
+from tests.unit.backup.ledgers_helpers import LOST, NEW, OLD, PLAN, UNAPPROVED
 from tests.unit.backup.sites import create_sites, run
-
-PLAN = PrivacyPlan(1e-5, 4.0, 1000, 200, rounds=10, steps=1, rate=0.5, noise=6.0)
-OLD, LOST, UNAPPROVED, NEW = (
-    Study(name, rounds=Rounds(last=10), privacy=Privacy("sealed", epsilon=1.0))
-    for name in ("old", "lost", "other", "new")
-)
 
 pytestmark = pytest.mark.slow
 

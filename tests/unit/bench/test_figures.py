@@ -3,23 +3,11 @@
 import pytest
 
 from bench import scaling
-from bench.isolation import MemoryUsage
-from bench.peers.contender import ModelRecord
 from bench.peers.figures import round_durations, summarize, time_to_accuracy
-from bench.peers.measure import Recovery, RunResult
+from bench.peers.measure import Recovery
 from bench.peers.table import FrameworkResults, describe_recovery, format_table
 from bench.power_law import fit_exponent
-
-
-def models(*seconds: float, accuracies: tuple[float, ...] = ()) -> tuple[ModelRecord, ...]:
-    """Return models committed at these times. Those beyond ``accuracies`` are not evaluated."""
-    padded = [*accuracies, *[None] * (len(seconds) - len(accuracies))]
-    return tuple(ModelRecord(round_, at, padded[round_]) for round_, at in enumerate(seconds))
-
-
-def run(*seconds: float, accuracies: tuple[float, ...] = (), pss: float = 100.0, sent: float = 2e6) -> RunResult:
-    """Return a run with models at these times."""
-    return RunResult(models(*seconds, accuracies=accuracies), 5.0, MemoryUsage(pss, 2 * pss), sent, (1.0, 2.0))
+from tests.unit.bench.figures_helpers import models, run
 
 
 def test_round_duration_is_time_between_models() -> None:

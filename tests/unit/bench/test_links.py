@@ -1,7 +1,6 @@
 """The limited links: rates, loss, delay, firewalls and faults, in real network namespaces."""
 
 import json
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,18 +13,8 @@ from appliance.common.errors import OperatorError
 from bench.links.all_reduce import measure_all_reduce_s
 from bench.links.network import Impairment, Link, SiteNamespace, limited_network
 from bench.links.throughput import measure_tcp_mbit
+from tests.unit.bench.links_helpers import needs_namespaces
 
-PROGRAMS = ("unshare", "nsenter", "ip", "tc", "ss", "nft")
-
-
-def _can_limit_links() -> bool:
-    if not all(map(shutil.which, PROGRAMS)):
-        return False
-    probe = ["unshare", "--map-root-user", "--net", "tc", "qdisc", "add", "dev", "lo", "root", "pfifo"]
-    return subprocess.run(probe, check=False).returncode == 0
-
-
-needs_namespaces = pytest.mark.skipif(not _can_limit_links(), reason=f"needs user namespaces and {', '.join(PROGRAMS)}")
 pytestmark = needs_namespaces
 
 SERVER = """

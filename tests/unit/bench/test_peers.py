@@ -10,7 +10,7 @@ from appliance.sdk.views.models import LineageEntry
 from bench.peers.figures import summarize
 from bench.peers.measure import RunResult, wait_until_evaluated
 from bench.peers.ours import P2pflNodeRun
-from tests.unit.bench.test_figures import run
+from tests.unit.bench.figures_helpers import run
 from tests.unit.node.api.entries import entry
 
 

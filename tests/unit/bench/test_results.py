@@ -19,9 +19,9 @@ from bench.results.blocks import BLOCKS, LINKS
 from bench.results.parts import BENCHMARKS
 from bench.results.store import Measurement, Values
 from bench.wan import cases, measure
-from tests.unit.bench.test_figures import run
-from tests.unit.local.experiment.test_sweeps import KILLS, _trial
-from tests.unit.local.experiment.test_table_one import GOOD
+from tests.unit.bench.figures_helpers import run
+from tests.unit.local.experiment.sweeps_helpers import KILLS, _trial
+from tests.unit.local.experiment.table_one_helpers import GOOD
 
 
 @pytest.mark.parametrize("page", pages.find_pages(), ids=lambda page: page.name)

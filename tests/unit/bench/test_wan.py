@@ -15,7 +15,7 @@ from bench.real_cluster import Commit
 from bench.synthetic_cluster import Observation, observe_rounds
 from bench.wan.cases import SUITE, build_links
 from bench.wan.measure import summarize
-from tests.unit.bench.test_links import needs_namespaces
+from tests.unit.bench.links_helpers import needs_namespaces
 
 pytestmark = pytest.mark.slow
 

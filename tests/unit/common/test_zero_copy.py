@@ -16,7 +16,7 @@ from appliance.protocol.messages import (
     encode,
 )
 from appliance.protocol.model_metadata import Metrics
-from tests.unit.protocol.test_messages import mesh, to_leader, to_participant
+from tests.unit.protocol.messages_helpers import mesh, to_leader, to_participant
 
 DIGEST: Digest = "sha256:" + "0" * 64
 

@@ -8,23 +8,7 @@ import pytest
 from appliance.common.errors import ConfigurationError, OperatorError
 from appliance.config.config import Config, load
 from appliance.protocol.settings import Data, StudiesSettings
-
-MINIMAL_CONFIG = """\
-node = "node1"
-
-[cluster]
-name = "c"
-
-[cluster.members]
-node0 = { host = "10.0.0.1" }
-node1 = { host = "10.0.0.2" }
-node2 = { host = "10.0.0.3" }
-
-[identity]
-ca = "ca.pem"
-certificate = "node.pem"
-private_key = "node.key"
-"""
+from tests.unit.config.config_helpers import MINIMAL_CONFIG
 
 
 def _load(folder: Path, content: str) -> Config:

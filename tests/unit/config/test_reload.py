@@ -7,7 +7,7 @@ import msgspec
 from appliance.config.config import Config, load
 from appliance.config.reload import RELOADABLE_KEYS, merge_reloadable
 from appliance.protocol.settings import Machine
-from tests.unit.config.test_config import MINIMAL_CONFIG
+from tests.unit.config.config_helpers import MINIMAL_CONFIG
 
 
 def _config(folder: Path, extra: str = "", base: str = MINIMAL_CONFIG) -> Config:

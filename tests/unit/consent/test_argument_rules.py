@@ -6,18 +6,11 @@ from msgspec.structs import replace
 
 from appliance.consent.approvals import VariantApproval
 from appliance.consent.variant_rules import compare_settings
-from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Rounds, Training
 from appliance.protocol.study import Study
+from tests.unit.consent.argument_rules_helpers import ALLOWED, DIGEST, script
 
-DIGEST = "sha256:" + "a" * 64
 OTHER_DIGEST = "sha256:" + "b" * 64
-ALLOWED = {"--lr": ("0.03", "-1")}
-
-
-def script(arguments, **task):
-    options = {"script": "train.py", "arguments": arguments.split()}
-    settings = replace(TaskSettings(name="script", bundle=DIGEST, options=options), **task)
-    return Study(name="base", task=settings, rounds=Rounds(last=3), privacy=Privacy("sealed", sites=("a", "b", "c")))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from appliance.protocol.settings import Data
 from appliance.tables.read_mode import ReadMode
 from appliance.trainer.tabular.task import tabular
-from tests.unit.drafting.test_new import DAYS, ROWS, draw, new, run, write_table
+from tests.unit.drafting.new_helpers import DAYS, ROWS, draw, new, run, write_table
 
 PERSONS = [row // 4 for row in range(ROWS)]
 AGES = draw(lambda rng: rng.randrange(20, 90), seed=3)

@@ -22,7 +22,7 @@ from appliance.protocol.requirements import normalize_name
 from appliance.readiness.assessment import assess_readiness
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.study_setup.study_file import load_study
-from tests.unit.drafting.test_new_weights import CONFIG, make_cluster, new, run, write
+from tests.unit.drafting.new_weights_helpers import CONFIG, make_cluster, new, run, write
 from tests.unit.environments.wheels import write_wheel
 
 ALL_CONFIGS = [f"--config=c/node{index}/node.toml" for index in range(3)]

@@ -14,10 +14,10 @@ from appliance.config.config import load
 from appliance.consent.publications import Publications
 from appliance.protocol.settings import Data
 from appliance.readiness.review_job import ReviewJob
-from appliance.study_setup.study_file import load_study
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.cohort_values import IdentifierError
-from tests.unit.drafting.test_new import CONFIG, _in_empty_directory, make_cluster, run  # noqa: F401 - a fixture
+from tests.unit.drafting.new_helpers import CONFIG, _in_empty_directory, run  # noqa: F401 - a fixture
+from tests.unit.drafting.new_persons_helpers import draft
 
 TABLE = Data("table", Path("t.csv"))
 STATISTICS = "--template statistics"
@@ -48,12 +48,6 @@ def write_visits(person="patient_id"):
 def init(*options):
     run("init", "c", "--nodes", "3", "--data", "table:t.csv", *options)
     return load(Path(CONFIG[1]))
-
-
-def draft(options):
-    source = CONFIG if Path("c").exists() else ("--data", "t.csv")
-    result = run("study", "new", "s", "--force", *source, *options.split())
-    return load_study(Path("s.toml")), result
 
 
 def kept(study, column="record_id", data=TABLE):

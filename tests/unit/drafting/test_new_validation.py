@@ -3,8 +3,8 @@
 import pytest
 
 from tests.unit.analysis.statistics.sites import patients
-from tests.unit.drafting.test_new import CONFIG, _in_empty_directory, make_cluster, run  # noqa: F401 - a fixture
-from tests.unit.drafting.test_new_persons import draft
+from tests.unit.drafting.new_helpers import CONFIG, _in_empty_directory, make_cluster, run  # noqa: F401 - a fixture
+from tests.unit.drafting.new_persons_helpers import draft
 
 
 @pytest.mark.parametrize("flags", ["", "--validate", "--validate --time time"])

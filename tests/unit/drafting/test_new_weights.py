@@ -7,15 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from appliance.cli.main import main
 from appliance.common.ids import compute_digest
-from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.study_setup.study_file import load_study
 from appliance.trainer.vision import declare_operators
+from tests.unit.drafting.new_weights_helpers import CONFIG, make_cluster, new, run, write
 
-CONFIG = ("--config", "c/node0/node.toml")
 BUNDLE = ("--bundle", "src", "--task", "train.py")
 SCRIPT = """\
 from pathlib import Path
@@ -39,31 +36,8 @@ def _in_project(tmp_path, monkeypatch):
     write({"src/train.py": SCRIPT, "src/model/start.txt": "0.125"})
 
 
-def write(files):
-    for name, text in files.items():
-        Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).write_text(text)
-
-
-def run(*arguments, status=0):
-    result = CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False)
-    assert result.exit_code == status, result.output
-    return " ".join(result.output.split())
-
-
-def new(*options, name="s", status=0):
-    return run("study", "new", name, *options, status=status)
-
-
 def pins(name="s"):
     return load_study(Path(f"{name}.toml")).task.files
-
-
-def make_cluster(code=None):
-    if code is not None:
-        code = Path(code).absolute()
-        code.mkdir()
-    create_cluster(Path("c"), ClusterPlan(nodes=3, code=code))
 
 
 def as_snapshot(directory):

@@ -15,7 +15,7 @@ from appliance.protocol.study import Study
 from appliance.study_setup.bundle_files import write_bundle
 from appliance.study_setup.study_file import render_study
 from appliance.trainer.loading.task_code import code_digest
-from tests.unit.cli.check.test_command import config, fake, invoke  # noqa: F401 - fixtures
+from tests.unit.cli.check.command_helpers import config, fake, invoke  # noqa: F401 - fixtures
 from tests.unit.node.api.entries import details
 from tests.unit.node.api.fake import served
 

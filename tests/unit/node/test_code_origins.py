@@ -5,7 +5,7 @@ from unittest import mock
 from appliance.consent.code_origins import read_origins, sources_digest
 from appliance.node.handlers.code_origins import CodeOriginHandler
 from appliance.node.proposals.store import Proposal
-from tests.unit.cli.study.test_review import CODE, with_code
+from tests.unit.cli.study.review_helpers import CODE, with_code
 from tests.unit.federation.rounds.cores import START, new_core
 
 

@@ -14,7 +14,7 @@ from appliance.node.handlers.round_orders import build_work_order
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Amends, Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, Assignment, WorkOrder
-from tests.unit.federation.studies.test_provenance import History
+from tests.unit.federation.studies.provenance_helpers import History
 
 
 def origins(log, name, site="node0"):

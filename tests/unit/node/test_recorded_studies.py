@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.node.handlers.recorded_studies import find_recorded_studies
-from tests.unit.federation.studies.test_provenance import History
+from tests.unit.federation.studies.provenance_helpers import History
 
 
 @pytest.mark.parametrize(

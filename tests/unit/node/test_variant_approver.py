@@ -12,7 +12,7 @@ from appliance.protocol.data_reports import DataState
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, Training
 from appliance.protocol.study import Study
-from tests.unit.consent.test_argument_rules import ALLOWED, script
+from tests.unit.consent.argument_rules_helpers import ALLOWED, script
 from tests.unit.federation.rounds.cores import START, change_entry, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL
 

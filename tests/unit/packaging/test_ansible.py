@@ -15,8 +15,8 @@ import yaml
 from appliance.common.wrapping import format_warning
 from appliance.config.config import load
 from appliance.readiness.missing_paths import find_missing_paths
+from tests.unit.packaging.ansible_helpers import ROLE
 
-ROLE = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"
 NODE_FILE = """
 node = "node1"
 cluster = { name = "bank", members = { node1 = { host = "192.0.2.1" } } }

@@ -9,7 +9,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.fault_registry import Fault
 from appliance.common.problems import faults
 from appliance.node.handlers.model_downloader import _too_large_error
-from tests.unit.packaging.test_ansible import ROLE
+from tests.unit.packaging.ansible_helpers import ROLE
 
 restart_blockers = runpy.run_path(str(ROLE / "filter_plugins/restart_safety.py"))["restart_blockers"]
 

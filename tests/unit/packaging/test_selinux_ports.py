@@ -4,7 +4,7 @@ import runpy
 
 import pytest
 
-from tests.unit.packaging.test_ansible import ROLE
+from tests.unit.packaging.ansible_helpers import ROLE
 
 ports_to_label = runpy.run_path(str(ROLE / "filter_plugins/selinux_ports.py"))["ports_to_label"]
 LISTING = """

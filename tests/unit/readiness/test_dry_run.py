@@ -11,7 +11,7 @@ from appliance.config.config import load
 from appliance.jobs import site_python
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.site.client import INSTALLED_STATE_DIR
-from tests.unit.cli.check.test_command import STUDY, check, config  # noqa: F401 - a fixture
+from tests.unit.cli.check.command_helpers import STUDY, check, config  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.readiness.initial_tensors import report_initial_tensors
 from appliance.study_setup.base_model import BaseModel
 from tests.ports import free_ports
-from tests.unit.cli.check.test_command import invoke
+from tests.unit.cli.check.command_helpers import invoke
 
 SCRIPT = """\
 import torch

@@ -15,7 +15,7 @@ from appliance.local.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
-from tests.unit.cli.check.test_command import invoke
+from tests.unit.cli.check.command_helpers import invoke
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder
 from appliance.tables.table_usage import ColumnGaps, TableUsage
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
-from tests.unit.cli.study.test_review import BUILT_IN, Site, with_code
+from tests.unit.cli.study.review_helpers import BUILT_IN, Site, with_code
 
 pytestmark = pytest.mark.slow
 

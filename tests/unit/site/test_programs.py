@@ -16,7 +16,7 @@ from appliance.site.client import Work, WorkHeldError
 from appliance.system import http_server
 from tests.end_to_end.process.waiting import pass_time, until
 from tests.unit.site.server import Node
-from tests.unit.site.test_work_loop import Clock, order, weights
+from tests.unit.site.work_loop_helpers import Clock, order, weights
 
 HOLDER = "import sys; from p2pfl_node import Site; w = next(Site(sys.argv[1]).work()); print(flush=True); input()"
 

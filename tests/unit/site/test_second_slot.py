@@ -17,7 +17,7 @@ from appliance.site.work import Work
 from appliance.site.work_orders import SiteInfo
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
-from tests.unit.site.test_work_loop import ANALYSIS, METRICS, Clock, order, weights
+from tests.unit.site.work_loop_helpers import ANALYSIS, METRICS, Clock, order, weights
 
 
 @pytest.fixture

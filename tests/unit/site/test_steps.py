@@ -10,7 +10,7 @@ from appliance.site.connection import Connection
 from appliance.system import steps
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
-from tests.unit.site.test_work_loop import Clock, order, weights
+from tests.unit.site.work_loop_helpers import Clock, order, weights
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow

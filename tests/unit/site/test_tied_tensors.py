@@ -14,7 +14,7 @@ from appliance.readiness.program import dry_run_program
 from appliance.site.payloads import decode_weights
 from appliance.site.program_model import ProgramModel
 from appliance.site.work_orders import WorkResult
-from tests.unit.cli.study.test_review import CODE, with_code
+from tests.unit.cli.study.review_helpers import CODE, with_code
 
 
 def tied_network():

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from p2pfl_node import declare_operators, federate_trainer
 from tests.unit.site.one_site_study import OneSiteStudy
-from tests.unit.site.test_trainer_checkpoints import (
+from tests.unit.site.trainer_checkpoints_helpers import (
     ROWS,
     HuggingFace,
     KilledError,

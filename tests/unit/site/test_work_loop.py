@@ -12,7 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.node.api import site_server as server
 from appliance.node.api import work_queue
 from appliance.protocol.metrics import without_internal_metrics
-from appliance.protocol.settings import Rounds, TaskSettings
+from appliance.protocol.settings import Rounds
 from appliance.protocol.study import Study
 from appliance.site import Site, connection, order_source, work_loop
 from appliance.site.client import RoundOverError
@@ -20,16 +20,7 @@ from appliance.site.program_model import ProgramModel
 from appliance.site.work_orders import SiteInfo, WorkOrder
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
-
-METRICS = {"loss": 1.0, "dice": 0.5}
-ANALYSIS = Study("a", task=TaskSettings("statistics", kind="analysis"))
-
-
-class Clock:
-    now = 100.0
-
-    def __call__(self):
-        return self.now
+from tests.unit.site.work_loop_helpers import ANALYSIS, METRICS, Clock, order, weights
 
 
 @pytest.fixture(autouse=True)
@@ -60,15 +51,6 @@ def site(node):
 def loop(site):
     with contextlib.closing(iter(site.work(initial=weights(0)))) as loop:
         yield loop
-
-
-def weights(value, size=2):
-    return {"w": np.full(size, value, np.float32)}
-
-
-def order(node, kind="train", base=None, study="s"):
-    base = base or (None if kind == "first" else weights(1))
-    return WorkOrder(kind, 1, base and node.models.put(safetensors.numpy.save(base)), Study(study))
 
 
 def submitted(node, assignment):

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from appliance.trainer.task import Stored
 from appliance.trainer.trainer import Trainer
-from tests.unit.trainer.test_any_model import ROWS, SETTINGS, CustomTask, Tied, equal, interrupted, rows, trained
+from tests.unit.trainer.any_model_helpers import ROWS, SETTINGS, CustomTask, Tied, equal, interrupted, rows, trained
 
 pytestmark = pytest.mark.slow
 

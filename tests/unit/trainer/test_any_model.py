@@ -1,6 +1,5 @@
 """User-supplied networks and optimizers train exactly as they do in a plain PyTorch loop."""
 
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,62 +26,28 @@ from appliance.tables.report_lines import WarningLine
 from appliance.tensors.nested_tensors import CPU
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, load_site_task
-from appliance.trainer.task import Rows, Samples, Task
+from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
-from appliance.trainer.training.checkpoint import StateView, TrainingState
 from appliance.trainer.training.device import move_task
+from tests.unit.trainer.any_model_helpers import (
+    BATCHES,
+    NEVER_STOP,
+    ROWS,
+    SETTINGS,
+    CustomLoop,
+    CustomTask,
+    Tied,
+    adam,
+    equal,
+    interrupted,
+    rows,
+    trained,
+    with_batchnorm,
+)
 
-NEVER_STOP = threading.Event()
-SETTINGS = Training(epochs=2, batch_size=10, learning_rate=0.02)
-ROWS, BATCHES = 45, 5
 Optimizer = Callable[[Sequence[nn.Parameter]], torch.optim.Optimizer]
 
 pytestmark = pytest.mark.slow
-
-
-def rows(seed: int = 0, count: int = ROWS) -> Samples:
-    """Return samples with four features, labelled with the index of the largest of the first three."""
-    features = torch.from_numpy(np.random.default_rng(seed).standard_normal((count, 4)).astype(np.float32))
-    return Samples(features, features[:, :3].argmax(1))
-
-
-class CustomTask(Task):
-    """A task with a user-supplied network; ``hooks`` override attributes of ``Task``."""
-
-    name = "brought"
-    classes = 3
-
-    def __init__(self, make: Callable[[], nn.Module], training: Rows | None = None, **hooks: Any) -> None:
-        super().__init__(training or rows(), rows(1, 200))
-        self._make = make
-        self.__dict__.update(hooks)
-
-    def network(self) -> nn.Module:
-        return self._make()
-
-
-def trained(task: Task, settings: Training = SETTINGS, base: bytes | None = None) -> Arrays:
-    """Return the tensors of an update."""
-    trainer = Trainer(settings, task)
-    result = trainer.train(base or trainer.initial_model(), round=1, stop=NEVER_STOP)
-    assert result is not None
-    return parse(result.weights, trainer.layout)
-
-
-def interrupted(task: Task, after: int) -> Arrays:
-    """Return the same for a training that stops after ``after`` batches and is resumed by a new trainer."""
-    trainer, stop, states = Trainer(SETTINGS, task), threading.Event(), list[TrainingState]()
-
-    def checkpoint(view: Callable[[], StateView]) -> None:
-        states.append(view().copy())
-        if len(states) == after:
-            stop.set()
-
-    base = trainer.initial_model()
-    assert trainer.train(base, round=1, stop=stop, checkpoint=checkpoint) is None
-    result = Trainer(SETTINGS, task).train(base, round=1, stop=NEVER_STOP, resume=states[-1])
-    assert result is not None
-    return parse(result.weights, trainer.layout)
 
 
 def reference_training(
@@ -110,13 +75,6 @@ def matches_network(update: Arrays, network: nn.Module) -> bool:
     """Return whether the update equals the network's tensors, up to rounding."""
     state = network.state_dict()
     return all(torch.allclose(torch.tensor(array), state[name], atol=1e-6) for name, array in update.items())
-
-
-def equal(one: Arrays, other: Arrays) -> bool:
-    return one.keys() == other.keys() and all(np.array_equal(one[name], other[name]) for name in one)
-
-
-adam = partial(torch.optim.Adam, lr=SETTINGS.learning_rate)
 
 
 # --- networks --------------------------------------------------------------------------------------------------------
@@ -173,19 +131,6 @@ def test_parameter_without_gradient_is_unchanged() -> None:
     assert equal(interrupted(task, 3), trained(task))
 
 
-class Tied(nn.Module):
-    """Ties its input and output weights, like a language model's embedding."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.inwards, self.outwards = nn.Linear(4, 3), nn.Linear(4, 3)
-        self.outwards.weight = self.inwards.weight
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        outputs: Tensor = self.outwards(self.inwards(inputs) @ self.inwards.weight)
-        return outputs
-
-
 def test_tied_weights_appear_once_in_update() -> None:
     update = trained(CustomTask(Tied))
     assert update.keys() == {"inwards.bias", "inwards.weight", "outwards.bias"}
@@ -207,10 +152,6 @@ class OddGradientLayout(nn.Module):
 def test_gradient_with_any_memory_layout_is_applied_correctly(hooks: dict[str, Any]) -> None:
     task = CustomTask(OddGradientLayout, **hooks)
     assert matches_network(trained(task), reference_training(task, adam, hooks.get("max_grad_norm")))
-
-
-def with_batchnorm(momentum: float | None = 0.1) -> nn.Module:
-    return nn.Sequential(nn.Linear(4, 8, bias=False), nn.BatchNorm1d(8, momentum=momentum), nn.ReLU(), nn.Linear(8, 3))
 
 
 @pytest.mark.parametrize("momentum", [0.1, None])
@@ -367,18 +308,6 @@ def test_bfloat16_trains_with_autocast_or_bfloat16_weights() -> None:
 
 def _to_bfloat16(features: Tensor) -> Tensor:
     return features.bfloat16()
-
-
-class CustomLoop(CustomTask):
-    """A custom training loop with four full-batch steps."""
-
-    def fit(self, network: nn.Module, settings: Training, tell: Callable[[float], None]) -> None:
-        steps, samples = adam(network.parameters()), rows()
-        for step in range(4):
-            steps.zero_grad()
-            self.loss(network(samples.features.to(self.device)), samples.targets.to(self.device)).backward()  # type: ignore[no-untyped-call]
-            steps.step()
-            tell((step + 1) / 4)
 
 
 def test_custom_loop_reports_progress_and_can_be_paused(tmp_path: Path) -> None:

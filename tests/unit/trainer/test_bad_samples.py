@@ -26,27 +26,10 @@ from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.sample_checks import BadSampleError, SampleChecker
-from tests.unit.trainer.test_any_model import SETTINGS, CustomLoop, CustomTask, rows, with_batchnorm
+from tests.unit.trainer.any_model_helpers import SETTINGS, CustomLoop, CustomTask, rows, with_batchnorm
+from tests.unit.trainer.bad_samples_helpers import INDEX, LINEAR, check, damaged, train
 
 pytestmark = pytest.mark.slow
-
-LINEAR = partial(nn.Linear, 4, 3)
-INDEX = 37
-
-
-def damaged(part, value, data=None):
-    data = data or rows(count=200)
-    tensor = getattr(data, part)
-    tensor[(INDEX, 1)[: tensor.ndim]] = value
-    return data
-
-
-def train(trainer):
-    return trainer.train(trainer.initial_model(), round=1, stop=threading.Event())
-
-
-def check(trainer):
-    return trainer.dry_run(trainer.initial_model())
 
 
 def huge_model(trainer):

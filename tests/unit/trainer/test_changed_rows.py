@@ -19,9 +19,9 @@ from appliance.trainer.loading import task_loader
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.task import Samples
+from tests.unit.trainer.any_model_helpers import CustomTask
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged, make_rows
 from tests.unit.trainer.images.samples import write_classes
-from tests.unit.trainer.test_any_model import CustomTask
 
 ROWS = make_rows(range(300))
 NEW_ROWS = make_rows(range(300, 450))

@@ -20,8 +20,8 @@ from appliance.trainer.personalization.federation_gain import compare_without_en
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.sample_checks import BadSampleError
-from tests.unit.trainer.test_any_model import SETTINGS, CustomLoop, CustomTask, equal, interrupted, rows, trained
-from tests.unit.trainer.test_bad_samples import INDEX, LINEAR, check, damaged, train
+from tests.unit.trainer.any_model_helpers import SETTINGS, CustomLoop, CustomTask, equal, interrupted, rows, trained
+from tests.unit.trainer.bad_samples_helpers import INDEX, LINEAR, check, damaged, train
 
 
 def evaluated(task):

@@ -25,7 +25,7 @@ from appliance.trainer.programs.environment import dataset_variables, inherited_
 from appliance.trainer.programs.links import create_links
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
-from tests.end_to_end.process.test_dataset_environment import create_python
+from tests.end_to_end.process.dataset_environment_helpers import create_python
 
 REPORTS = """\
 import json, os, subprocess, sys

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.trainer.trainer import Trainer
-from tests.unit.trainer.test_any_model import SETTINGS, CustomTask, with_batchnorm
+from tests.unit.trainer.any_model_helpers import SETTINGS, CustomTask, with_batchnorm
 
 
 @pytest.mark.parametrize(("rate", "is_unchanged"), [(0.1, False), (1e-60, True)])

@@ -1,15 +1,12 @@
 """An exported program predicts like the network, and leaks neither data nor paths of the exporting machine."""
 
 import io
-from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
-import appliance
 from appliance.common.errors import OperatorError
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.sample_datasets import Samples, Stored
@@ -17,37 +14,14 @@ from appliance.trainer.export.program import export_program
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.tabular import boosting
-from appliance.trainer.tabular.task import RegressionTask, TabularTask
+from appliance.trainer.tabular.task import RegressionTask
 from appliance.trainer.task import Task
 from appliance.trainer.training.shared_tensors import Network
 from tests.canary_search import found_in
-from tests.unit.trainer.test_any_model import CustomTask
+from tests.unit.trainer.any_model_helpers import CustomTask
+from tests.unit.trainer.export_helpers import CELLS, COLUMNS, FEATURES, PATHS, ROWS, Nested, classification_task
 
 pytestmark = pytest.mark.slow
-
-FEATURES = torch.from_numpy(np.random.default_rng(0).uniform(1000, 9000, (60, 4)).astype(np.float32))
-ROWS = Samples(FEATURES, (FEATURES[:, 0] > 5000).long())
-CELLS: list[float] = FEATURES.flatten().tolist()
-PATHS = [str(Path(file).parent) for file in (appliance.__file__, torch.__file__, __file__)]
-COLUMNS = {"label": "y", "numbers": ["a", "b", "c", "d"]}
-
-
-class Nested(nn.Module):
-    """Exports with a nested graph, because of ``no_grad``."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.frozen, self.head = nn.Linear(4, 4), nn.Linear(4, 3)
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        with torch.no_grad():
-            inputs = self.frozen(inputs)
-        outputs: Tensor = self.head(inputs)
-        return outputs
-
-
-def classification_task() -> TabularTask:
-    return TabularTask(parse_options({**COLUMNS, "classes": ["no", "yes"]}), ROWS, ROWS, 0)
 
 
 def exported(task: Task, personalized: PersonalizedModel | None = None) -> bytes:

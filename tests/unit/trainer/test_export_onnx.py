@@ -19,9 +19,9 @@ from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.training.shared_tensors import Network
 from tests.canary_search import found_in
-from tests.unit.trainer.test_any_model import CustomTask
-from tests.unit.trainer.test_architectures import build
-from tests.unit.trainer.test_export import CELLS, COLUMNS, FEATURES, PATHS, ROWS, Nested, classification_task
+from tests.unit.trainer.any_model_helpers import CustomTask
+from tests.unit.trainer.architectures_helpers import build
+from tests.unit.trainer.export_helpers import CELLS, COLUMNS, FEATURES, PATHS, ROWS, Nested, classification_task
 
 pytestmark = pytest.mark.slow
 

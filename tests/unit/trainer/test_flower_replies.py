@@ -18,7 +18,7 @@ from appliance.trainer.flower.site_replies import (
     may_have_few_examples,
     shared_values,
 )
-from tests.unit.node.status.test_study_problems import trained
+from tests.unit.node.status.study_problems_helpers import trained
 
 
 def test_numbers_are_shared_or_nan_and_other_values_are_named_as_copies():

@@ -11,9 +11,9 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.task import Samples
 from appliance.trainer.trainer import Trainer
-from tests.unit.trainer.privacy.test_clipping import Call, linear, reentrant
-from tests.unit.trainer.privacy.test_sample_isolation import DATA, noiseless, train
-from tests.unit.trainer.test_any_model import SETTINGS, CustomTask
+from tests.unit.trainer.any_model_helpers import SETTINGS, CustomTask
+from tests.unit.trainer.privacy.clipping_helpers import Call, linear, reentrant
+from tests.unit.trainer.privacy.sample_isolation_helpers import DATA, noiseless, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 

@@ -22,7 +22,7 @@ from appliance.trainer.trainer import Trainer
 from appliance.trainer.training import local_layer_store
 from appliance.trainer.training.local_layer_store import DELETION_GRACE_S, LocalLayerPruner, LocalLayerStore
 from appliance.trainer.training.shared_tensors import Network
-from tests.unit.trainer.test_any_model import NEVER_STOP, SETTINGS, CustomTask, Tied, rows, with_batchnorm
+from tests.unit.trainer.any_model_helpers import NEVER_STOP, SETTINGS, CustomTask, Tied, rows, with_batchnorm
 
 STUDY = Study("fedbn", training=SETTINGS)
 TASK = CustomTask(partial(with_batchnorm, None), local_layers=(nn.BatchNorm1d,))

@@ -11,8 +11,8 @@ from appliance.trainer.evaluation.chance_matches import count_matches
 from appliance.trainer.evaluation.sample_records import RecordStore
 from appliance.trainer.tabular.holdout_split import group_mask
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, Row, aged, make_rows
-from tests.unit.trainer.test_row_identities import predict_table, started
-from tests.unit.trainer.test_unseen_samples import evaluate
+from tests.unit.trainer.row_identities_helpers import predict_table, started
+from tests.unit.trainer.unseen_samples_helpers import evaluate
 
 ROWS = make_rows(range(600))
 DECLARED = {"id": "patient"}

@@ -18,8 +18,8 @@ from appliance.trainer.loading import task_code, task_loader
 from appliance.trainer.personalization import local_model
 from appliance.trainer.trainer import Trainer
 from p2pfl_node import Samples, Stored
-from tests.unit.trainer.privacy.test_sample_isolation import FEATURES, LABELS, noiseless, picky, train
-from tests.unit.trainer.test_any_model import SETTINGS, CustomTask
+from tests.unit.trainer.any_model_helpers import SETTINGS, CustomTask
+from tests.unit.trainer.privacy.sample_isolation_helpers import FEATURES, LABELS, noiseless, picky, train
 
 TENSORS = TensorDataset(FEATURES, LABELS)
 TEXTS = [f"report {index}" for index in range(len(LABELS))]

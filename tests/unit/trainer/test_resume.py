@@ -18,7 +18,7 @@ from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.trainer.training.checkpoint import StateView, TrainingState, restore_state, view_state
 from appliance.trainer.training.optimizers import Adam
 from appliance.trainer.training.shared_tensors import Network
-from tests.unit.trainer.test_trainer import digits
+from tests.unit.trainer.trainer_helpers import digits
 
 SETTINGS = Training(epochs=3, batch_size=50)
 BATCHES = 6

@@ -1,29 +1,17 @@
 """Histories in which a row's key or its group's ID is not its true identity, and follow-up studies of other cohorts."""
 
 import random
-import re
-from functools import partial
 
 import msgspec
 import pytest
 
-from appliance.tables.report_lines import WarningLine
 from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys, merge
 from appliance.trainer.evaluation.sample_keys import content_keys
 from appliance.trainer.evaluation.sample_records import RecordStore, local_record_name
-from appliance.trainer.tabular.predict import predict
-from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged, make_rows
-
-ROWS = make_rows(range(300))
+from tests.unit.trainer.changing_table import COLUMNS, GROUP, aged, make_rows
+from tests.unit.trainer.row_identities_helpers import ROWS, predict_table, started
 
 pytestmark = pytest.mark.slow
-
-
-def started(directory, rows=ROWS, **settings):
-    directory.mkdir(exist_ok=True)
-    site = ChangingSite(directory, **settings)
-    site.run(rows)
-    return site
 
 
 def renumbered(rows):
@@ -103,20 +91,6 @@ def test_rows_that_were_edited_under_release_0_4_are_announced(tmp_path, is_foll
     for rows in (aged(ROWS), aged(ROWS) + make_rows(range(300, 330))):
         site.run(rows)
         assert site.history.lacks_validation
-
-
-def predict_table(site, name="rows.csv", **options):
-    """Return the number of rows behind the results of a prediction, and whether it warns of trained rows."""
-    lines = []
-    find = partial(site.history.find_trained, 1.0, site.directory / name, **options)
-    model = site.session.trainer.initial_model()
-    target = site.directory / "out.csv"
-    predict(site.study.task.options, model, site.directory / name, target, report=lines.append, find_trained=find)
-
-    counts = re.findall(r"of (\d+) rows with", "\n".join(lines))
-    return sum(map(int, counts)), any(
-        isinstance(line, WarningLine) and ("trained" in line or "not compared" in line) for line in lines
-    )
 
 
 def test_prediction_leaves_out_every_copy_of_a_trained_row(tmp_path):

@@ -26,7 +26,7 @@ from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, create_trainer
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.task import Samples, Stored
-from tests.unit.trainer.test_any_model import CustomTask
+from tests.unit.trainer.any_model_helpers import CustomTask
 
 ROWS = [(index, index % 97, 1000 - index, "yes" if index % 3 else "no") for index in range(600)]
 GROUP, TIME = {"group": "patient"}, {"time": "day"}

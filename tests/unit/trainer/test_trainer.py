@@ -4,7 +4,6 @@ import math
 import subprocess
 import sys
 import threading
-from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -18,19 +17,14 @@ from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.model_metadata import MAX_LOSS, Metrics
-from appliance.protocol.settings import Data, Machine, Training
-from appliance.trainer import datasets
+from appliance.protocol.settings import Machine, Training
 from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import Ann, AnnTask
 from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.trainer.training.optimizers import Adam
+from tests.unit.trainer.trainer_helpers import digits
 
 NEVER_STOP = threading.Event()
-
-
-def digits(number: int = 0, shards: int = 5) -> Shard:
-    """Return a shard of the embedded digits."""
-    return datasets.load(Data(shard=number, shards=shards), Path("unused"))
 
 
 def ann(number: int = 0) -> AnnTask:

@@ -10,10 +10,9 @@ import torch
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.common.clock import system_clock
 from appliance.common.errors import ConfigurationError
-from appliance.protocol.settings import Data, Machine
-from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
+from appliance.protocol.settings import Data
+from appliance.site.work_orders import UNKNOWN_ORIGIN
 from appliance.study_setup.study_file import study_from_mapping
 from appliance.trainer.evaluation import side_rules
 from appliance.trainer.evaluation.loaded_samples import identify_samples
@@ -21,19 +20,15 @@ from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_records import TRAINED_SAMPLES_DIR, RecordStore
 from appliance.trainer.evaluation.unseen_samples import leave_out_trained
 from appliance.trainer.loading import task_loader
-from appliance.trainer.process.dataset_watch import DatasetWatch
-from appliance.trainer.process.loaded_data import LoadedData
-from appliance.trainer.process.study_session import Session, create_trainer
 from appliance.trainer.task import Samples
+from tests.unit.trainer.any_model_helpers import CustomTask
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, Row, aged, ids_of, make_rows
 from tests.unit.trainer.images.samples import write_classes
-from tests.unit.trainer.test_any_model import CustomTask
-from tests.unit.trainer.test_random_histories import CHANGES, STUDIES, Table, is_selected_remainder
+from tests.unit.trainer.random_histories_helpers import CHANGES, STUDIES, Table, is_selected_remainder
+from tests.unit.trainer.unseen_samples_helpers import UNSEEN, evaluate
 
 ROWS = make_rows(range(300))
 NEW_ROWS = make_rows(range(300, 420))
-SHARED = {"exchange": "sum", "site_metrics": "shared"}
-UNSEEN = {"last": 0, "rows": "unseen"}
 NEVER_TRAINED = {"f" * 64 + "-1.000000": False}
 TASKS = {
     "features": {},
@@ -44,29 +39,6 @@ TASKS = {
 }
 
 pytestmark = pytest.mark.slow
-
-
-def evaluate(site, origins=None, *, table=None, privacy=SHARED, rounds=UNSEEN, **fields):
-    """Load an evaluation of the model of the site's study, and return its session. ``table`` is another dataset."""
-    task = site.task
-    data = site.data
-    if table is not None:
-        task = task | {"data": "other"}
-        data = replace(data, path=site.directory / table)
-
-    settings = {"name": "exam", "initial": "study:earlier", "task": task, "rounds": rounds, "privacy": privacy}
-    study = study_from_mapping(settings)
-    origins = origins or {site.start: True} | site.origins
-    order = WorkOrder("judge", 99, "", study, started_at=2.0, origins=origins, **fields)
-    history = SampleHistory(site.directory, study)
-    history.begin(replace(order, kind="first"))
-
-    datasets = {task["data"]: data}
-    watch = DatasetWatch(task["data"], lambda: datasets)
-    trainer = create_trainer(study, datasets, Machine(), site.directory, None, history=history, watch=watch)
-    history.record(order, trains=False)
-    loaded = LoadedData(site.directory, study, trainer, history, watch)
-    return Session(trainer, 0.0, site.directory / "checkpoint", system_clock, history=history, data=loaded)
 
 
 def evaluated(session):

@@ -25,7 +25,7 @@ from bench.intervals import count, draw
 from tests.unit.federation.rounds.entries import Log
 from tests.unit.federation.secagg.plain_sum import PlainSum
 from tests.unit.node.api.entries import details
-from tests.unit.node.api.test_reported_metrics import order_for, shared_counts
+from tests.unit.node.api.reported_metrics_helpers import order_for, shared_counts
 
 KEY = "privacy.min_validation_samples"
 SHARED = Privacy("sum", site_metrics="shared", sites=("node0", "node1", "node2"))

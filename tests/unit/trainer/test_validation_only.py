@@ -14,7 +14,7 @@ from appliance.site.work_orders import WorkOrder
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, create_trainer
 from appliance.trainer.task import Samples
-from tests.unit.trainer.test_any_model import SETTINGS, CustomTask, rows
+from tests.unit.trainer.any_model_helpers import SETTINGS, CustomTask, rows
 
 STUDY = Study("external", training=SETTINGS, rounds=Rounds(validation_only=("clinic",)))
 LINEAR = partial(nn.Linear, 4, 3)

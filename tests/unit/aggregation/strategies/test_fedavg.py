@@ -12,8 +12,8 @@ from appliance.aggregation.serialization import Arrays, serialize
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.protocol.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, models, random_model
+from tests.unit.aggregation.strategies.fedavg_helpers import WEIGHTS
 
-WEIGHTS = st.floats(-100, 100, width=32).filter(lambda x: x == 0 or abs(x) > 1e-10)
 UPDATES = st.lists(st.tuples(models(WEIGHTS), st.integers(1, 2**28)), min_size=1, max_size=6)
 
 

@@ -16,8 +16,8 @@ from appliance.protocol.model_metadata import MAX_SAMPLES, ModelLayout, TensorLa
 from appliance.protocol.settings import Aggregation
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from tests.unit.aggregation.layouts import SMALL, models, random_model
-from tests.unit.aggregation.strategies.test_fedavg import WEIGHTS
-from tests.unit.aggregation.strategies.test_strategies import FINITE, Updates
+from tests.unit.aggregation.strategies.fedavg_helpers import WEIGHTS
+from tests.unit.aggregation.strategies.strategies_helpers import FINITE, Updates
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from appliance.aggregation.strategies.factory import create_strategy
 from appliance.protocol.model_metadata import MAX_SAMPLES, ModelLayout, TensorLayout
 from appliance.protocol.settings import Aggregation
 from tests.unit.aggregation.layouts import models, random_model
-from tests.unit.aggregation.strategies.test_strategies import FINITE, ROBUST, Updates, aggregate
+from tests.unit.aggregation.strategies.strategies_helpers import FINITE, ROBUST, Updates, aggregate
 
 Matrix = NDArray[np.float64]
 """One model in each row."""

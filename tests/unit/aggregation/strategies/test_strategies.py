@@ -1,7 +1,6 @@
 """Properties of every aggregation strategy, for any finite weights and sample counts."""
 
 import itertools
-from typing import get_args
 
 import numpy as np
 import pytest
@@ -11,30 +10,21 @@ from hypothesis import strategies as st
 from appliance.aggregation.lazy_arrays import flatten_arrays
 from appliance.aggregation.serialization import Arrays, parse_model, serialize, serialize_arrays
 from appliance.aggregation.strategies.factory import create_strategy
-from appliance.aggregation.strategies.strategy import Strategy
 from appliance.aggregation.update_validation import check_samples, is_finite, parse_update
 from appliance.protocol.model_metadata import MAX_SAMPLES, TensorLayout
 from appliance.protocol.settings import Aggregation
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from tests.unit.aggregation.layouts import SMALL, models, random_model
+from tests.unit.aggregation.strategies.strategies_helpers import (
+    FINITE,
+    NAMES,
+    ROBUST,
+    Updates,
+    aggregate,
+    make_strategy,
+)
 
-NAMES = get_args(next(iter(Aggregation.__annotations__.values())))
-ROBUST = [name for name in NAMES if Aggregation(name).tolerated_attackers]
-FINITE = st.floats(width=32, allow_nan=False, allow_infinity=False)
 COUNTS = st.integers(1, MAX_SAMPLES)
-Updates = list[tuple[Arrays, int]]
-
-
-def make_strategy(name: str, attackers: int = 1, base: Arrays | None = None) -> Strategy:
-    settings = Aggregation(name, attackers)  # type: ignore[arg-type]
-    return create_strategy(settings, SMALL, lambda: random_model(0) if base is None else base)
-
-
-def aggregate(name: str, updates: Updates, attackers: int = 1, base: Arrays | None = None) -> Arrays:
-    instance = make_strategy(name, attackers, base)
-    for arrays, samples in updates:
-        instance.add(flatten_arrays(arrays), samples)
-    return instance.result()
 
 
 def min_updates(name: str, attackers: int = 1) -> int:

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from appliance.analysis.versions import VERSIONS
-from appliance.jobs.recompute_job import RecomputeJob
-from appliance.protocol.settings import TaskSettings
 from appliance.protocol.transcript import Transcript
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, analyze, model, patients
+from tests.unit.analysis.statistics.stored_versions_helpers import recompute
 
 STORED = Path(__file__).with_name("totals_of_0_4.xz")
 """The transcript of release 0.4 for ``ANALYSES`` on ``patients()``, in which one site is too small for its own fit."""
@@ -19,12 +18,6 @@ ANALYSES = [
     model("poisson", robust=True),
     model("linear", ["x", "z", "time", "visits"], site_estimates=True),
 ]
-
-
-def recompute(analyses, transcript):
-    task = TaskSettings("statistics", "table", options=DECLARED | {"analyses": analyses}, kind="analysis")
-    job = RecomputeJob(task=task, study=transcript.study, bundle=None, code_dir=None, totals=transcript.encode())
-    return job.run(None)
 
 
 def test_totals_of_release_0_4_give_its_bytes():

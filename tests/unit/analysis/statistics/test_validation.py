@@ -11,7 +11,7 @@ from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
 from bench.validation import TABLES, generate, load, refit, validate
 from tests.unit.analysis.statistics.sites import DECLARED, analyze, model, patients
-from tests.unit.analysis.statistics.test_stored_versions import recompute
+from tests.unit.analysis.statistics.stored_versions_helpers import recompute
 
 pytestmark = pytest.mark.slow
 PATIENTS = patients()

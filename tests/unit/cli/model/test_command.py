@@ -19,10 +19,8 @@ import pandas as pd
 import pytest
 import safetensors.torch
 import torch
-from click.testing import CliRunner, Result
 from torch import nn
 
-from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Version, compute_digest
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
@@ -42,6 +40,7 @@ from appliance.trainer.tabular import task as tabular
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.shared_tensors import Network
 from tests.ports import free_ports
+from tests.unit.cli.model.command_helpers import _error_message, _invoke
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
 
@@ -86,19 +85,6 @@ def fake(weights: list[bytes]) -> FakeNode:
 def folder(tmp_path: Path) -> Path:
     """The directory of a node's configuration."""
     return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0].parent
-
-
-async def _invoke(folder: Path, fake: FakeNode, *arguments: object) -> Result:
-    async with served(fake, folder / "state"):
-        args = ["model", *map(str, arguments), "--config", str(folder / "node.toml")]
-        return await asyncio.to_thread(CliRunner().invoke, main, args)
-
-
-def _error_message(result: Result) -> str:
-    assert result.exit_code == 1, result.output
-    assert result.stderr.startswith("Error: ")
-    assert result.stderr.count("\n") == 1
-    return result.stderr.removeprefix("Error: ").rstrip()
 
 
 # --- list -------------------------------------------------------------------------------------------------------------

@@ -47,8 +47,8 @@ from appliance.trainer.training.shared_tensors import Network
 from appliance.trainer.vision import declare_operators
 from tests.canary_search import found_in
 from tests.ports import free_ports
-from tests.unit.aggregation.trees.test_monotone import DIRECTIONS, MONOTONE, NUMBERS, grown
-from tests.unit.cli.model.test_command import _error_message, _invoke
+from tests.unit.aggregation.trees.monotone_helpers import DIRECTIONS, MONOTONE, NUMBERS, grown
+from tests.unit.cli.model.command_helpers import _error_message, _invoke
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
 

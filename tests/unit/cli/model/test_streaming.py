@@ -24,7 +24,7 @@ from appliance.sdk.client import NodeApi
 from appliance.study_setup.study_file import read_initial_model
 from appliance.system.file_buffer import FileBuffer
 from tests.large_models import LARGE_BYTES, has_large_tensor, little_memory, write_sparse_model
-from tests.unit.cli.model.test_command import _error_message, _invoke
+from tests.unit.cli.model.command_helpers import _error_message, _invoke
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served
 

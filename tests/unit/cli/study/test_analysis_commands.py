@@ -18,8 +18,8 @@ from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import SiteView
 from appliance.study_setup.study_file import load_study, parse_study
-from tests.unit.cli.study.test_wait import ScriptedApi, _with
-from tests.unit.drafting.test_new import CONFIG, ROWS, draw, make_cluster, run, write_table
+from tests.unit.cli.study.wait_helpers import ScriptedApi, _with
+from tests.unit.drafting.new_helpers import CONFIG, ROWS, draw, make_cluster, run, write_table
 from tests.unit.node.api.entries import details, with_state
 
 TABLE = {

@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import SiteView
 from p2pfl_node import Node
-from tests.unit.drafting.test_new import CONFIG, make_cluster, run, write_table
+from tests.unit.drafting.new_helpers import CONFIG, make_cluster, run, write_table
 from tests.unit.node.api.entries import details
 
 # A birthday search over the seeds found these two, whose digests share 48 bits.

@@ -16,7 +16,7 @@ from appliance.sdk.views.studies import SiteView
 from appliance.trainer.programs.failures import failure_kind
 from appliance.trainer.programs.program import exit_failure
 from tests.end_to_end.browser.scenes import NODES, error_fault, healthy
-from tests.unit.cli.study.test_wait import ScriptedApi
+from tests.unit.cli.study.wait_helpers import ScriptedApi
 
 MESSAGE = "KeyError: 2 (train.py, line 11); the traceback is in /state/program-output.log"
 

@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.cli.study import prepare
-from tests.unit.cli.study.test_review import SCRIPT, details
+from tests.unit.cli.study.review_helpers import SCRIPT
+from tests.unit.node.api.entries import details
 
 
 @pytest.mark.parametrize(("stored", "expected"), [({"own", "source"}, b"own"), ({"source"}, b"source"), (set(), None)])

@@ -1,6 +1,5 @@
 """What a site has reviewed is what it approves, until it refuses."""
 
-import asyncio
 import errno
 
 import msgspec
@@ -12,14 +11,11 @@ from appliance.cli.main import main
 from appliance.cli.study.code import _diff
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
-from appliance.config import template
-from appliance.config.config import load
-from appliance.consent.approvals import APPROVALS_DIR, Approvals, VariantApproval
+from appliance.consent.approvals import APPROVALS_DIR, VariantApproval
 from appliance.node.api.reviews import REVIEWS_FILE
 from appliance.node.api.study_review import encode_review
-from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.settings import Data, Privacy, StudiesSettings, TaskSettings
+from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.approval import refuse
@@ -27,55 +23,10 @@ from appliance.sdk.views.review import StudyReview
 from appliance.sdk.views.status import ReadinessView
 from appliance.study_setup.study_file import load_study, render_study
 from p2pfl_node import Node
-from tests.ports import free_ports
+from tests.unit.cli.study.review_helpers import BUILT_IN, CODE, SCRIPT, Site, with_code
 from tests.unit.node.api.entries import details
-from tests.unit.node.api.fake import FakeNode, served
-
-BUILT_IN = Study("loans")
-CODE = Bundle({"train.py": "noise = 1.1\n"})
 
 pytestmark = pytest.mark.slow
-
-
-def with_code(bundle):
-    return Study("loans", task=TaskSettings("script", options={"script": "train.py"}, bundle=bundle.digest))
-
-
-SCRIPT = with_code(CODE)
-
-
-class Site:
-    """A site that asks before it approves. Its API restarts for each call, so it remembers only what is on disk."""
-
-    def __init__(self, folder):
-        [self.file] = create_cluster(folder / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
-        data = {"digits": Data(), "biopsies": Data("table", folder / "b.csv", epsilon=2.75)}
-        self.config = replace(load(self.file), studies=StudiesSettings(), data=data)
-        self.file.write_text(template.render(self.config))
-        self.approvals = Approvals.of_node(self.file, self.config.studies)
-        self.node = FakeNode()
-
-    def accept_all(self):
-        self.config = replace(self.config, studies=StudiesSettings(accept="all"))
-        self.file.write_text(template.render(self.config))
-        self.approvals = Approvals.of_node(self.file, self.config.studies)
-
-    def propose(self, study, bundle=CODE):
-        self.node.details = [details(study)]
-        self.node.bundle = lambda _: bundle
-
-    def archive(self, study, name):
-        found = details(study)
-        self.node.archived_studies = lambda: [replace(found, view=replace(found.view, name=name, is_archived=True))]
-
-    async def call(self, function, *arguments):
-        async with served(self.node, self.config.state):
-            return await asyncio.to_thread(function, *arguments)
-
-    async def study(self, *words, status=0):
-        result = await self.call(CliRunner().invoke, main, ["study", *words, "--config", str(self.file)])
-        assert result.exit_code == status, result.output
-        return result
 
 
 @pytest.fixture

@@ -30,21 +30,16 @@ from appliance.node.status.data_warnings import (
     share_warning,
 )
 from appliance.node.status.problem_views import report
-from appliance.node.summary.performance import build_performance
-from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views.models import EvaluationView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import NodeView
-from appliance.sdk.views.summary import ResultSummary
 from appliance.study_setup.study_file import render_study
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
+from tests.unit.cli.study.wait_helpers import BEST, READY, ScriptedApi, _with
 from tests.unit.node.api.entries import LOANS, details, with_state
-from tests.unit.node.api.fake import STATUS, FakeNode, served
+from tests.unit.node.api.fake import FakeNode, served
 
-READY = replace(STATUS, problems=[], leader_since_s=60.0)
 TRAINING = with_state(details().view, text="is training: round 7 of 30", trained_rounds=6, max_rounds=30, left_s=300.0)
-BEST = EvaluationView(9, Metrics(0.9, 0.3, 800, auroc=0.96))
 FINISHED = with_state(TRAINING, state="finished", text="finished: it has trained 30 rounds", best=BEST, left_s=None)
 QUEUED = with_state(
     TRAINING, state="waiting", text="is waiting for a", behind=["a"], command="p2pfl-node study pause a"
@@ -52,33 +47,6 @@ QUEUED = with_state(
 PAUSED = with_state(TRAINING, state="paused", text="paused: by node1", command="p2pfl-node study resume loans")
 SELF_PAUSED = replace(PAUSED, problems=[ProblemView("study-paused", "It failed.", "Fix it.", PAUSED.command)])
 GONE = NodeGoneError("the node does not respond")
-
-
-def _with(view, **changes):
-    return replace(READY, studies=[view], **changes)
-
-
-class ScriptedApi:
-    """Answers each status request with the next of ``statuses``, and then repeats the last one."""
-
-    def __init__(self, *statuses):
-        self.statuses = list(statuses)
-
-    def status(self, study=None):
-        status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
-        if isinstance(status, Exception):
-            raise status
-        return status
-
-    def study(self, _, *, archived=False):
-        return details()
-
-    def summary(self, name):
-        group = build_performance("internal", BEST.metrics, "other", role="internal", sites=["node0"])
-        metrics = {"auroc": "AUROC"}
-        return ResultSummary(
-            study=name, version=9, is_final=True, metrics=metrics, main_metrics=["auroc"], groups=[group]
-        )
 
 
 @pytest.fixture(autouse=True)

@@ -25,7 +25,7 @@ from appliance.cluster.mesh.tcp_limits import TcpLimit
 from appliance.common.routes import Failure
 from tests.proxies import inspector
 from tests.unit.cluster.mesh.loopback_cluster import until
-from tests.unit.cluster.mesh.test_proxy import resolve_with
+from tests.unit.cluster.mesh.proxy_helpers import resolve_with
 
 
 async def probe(cluster, member=None, identity=None):

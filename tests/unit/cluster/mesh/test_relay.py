@@ -18,7 +18,7 @@ from appliance.protocol.settings import Member
 from tests.ports import free_ports
 from tests.unit.cluster.mesh.loopback_cluster import MAX_MESSAGE_BYTES, LoopbackCluster, until
 from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, count_logged, port
-from tests.unit.cluster.mesh.test_stream_manager import StreamRecorder, count_streams
+from tests.unit.cluster.mesh.stream_manager_helpers import StreamRecorder, count_streams
 
 pytestmark = pytest.mark.slow
 

@@ -18,23 +18,11 @@ from appliance.cluster.pki.trust_store import revoke
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.unit.cluster.mesh.loopback_cluster import LoopbackCluster, until
 from tests.unit.cluster.mesh.raw_connections import RawConnection, connect, count_logged, port
+from tests.unit.cluster.mesh.stream_manager_helpers import StreamRecorder, count_streams
 
 HELLO = encode_frame(FrameKind.HELLO, msgspec.msgpack.encode(Hello(PROTOCOL_VERSION + 1, b"start..1", 0)))
 
 pytestmark = pytest.mark.slow
-
-
-class StreamRecorder:
-    """Records the messages and connection events of a mesh's consensus streams."""
-
-    def __init__(self, mesh: HttpMesh) -> None:
-        self.received: list[tuple[str, bytes]] = []
-        self.events: list[tuple[str, str]] = []
-        mesh.streams.attach(
-            lambda peer, content: self.received.append((peer, content)),
-            lambda peer: self.events.append(("connected", peer)),
-            lambda peer: self.events.append(("disconnected", peer)),
-        )
 
 
 @pytest.fixture
@@ -49,10 +37,6 @@ async def open_stream(cluster: LoopbackCluster, connections: list[RawConnection]
     tls.set_alpn_protocols([ALPN_STREAM])
     connections.append(await connect(port(cluster), tls))
     return connections[-1]
-
-
-def count_streams(mesh: HttpMesh, peer: str) -> int:
-    return len(mesh.streams._peers[peer].streams)
 
 
 async def test_each_side_opens_stream_and_messages_are_sent_on_both(cluster: LoopbackCluster) -> None:

@@ -26,6 +26,8 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
 from appliance.protocol.settings import Consensus
 from tests.memberships import make_membership
+from tests.unit.cluster.raft.counter_examples_helpers import DurableCluster, leader_entry
+from tests.unit.cluster.raft.elections_helpers import LEASE_EXPIRED, follower_with_prepare_qc, granted
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
     T0,
@@ -42,8 +44,6 @@ from tests.unit.cluster.raft.harness import (
     make_vote_request,
     make_voters,
 )
-from tests.unit.cluster.raft.test_counter_examples import DurableCluster, leader_entry
-from tests.unit.cluster.raft.test_elections import LEASE_EXPIRED, follower_with_prepare_qc, granted
 
 LEADER_ENTRY = Entry(1, 1, "leads", b"a")
 

@@ -5,7 +5,6 @@ import itertools
 import msgspec
 import pytest
 
-from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.election import COOLDOWN_TIMEOUTS, PRE_VOTE_GRANT_TIMEOUTS, ElectionOutcome, Tally
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS
@@ -13,7 +12,6 @@ from appliance.cluster.raft.messages import (
     AppendEntries,
     Entry,
     LogPoint,
-    QuorumCertificate,
     RaftMessage,
     RequestVote,
     RequestVoteReply,
@@ -26,6 +24,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import Monotonic
 from appliance.common.quorum import max_byzantine, quorum, quorum_value
 from appliance.protocol.settings import Consensus
+from tests.unit.cluster.raft.elections_helpers import LEASE_EXPIRED, follower_with_prepare_qc, granted
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
     T0,
@@ -44,26 +43,6 @@ from tests.unit.cluster.raft.harness import (
     make_vote_request,
     make_voters,
 )
-
-LEASE_EXPIRED = Monotonic(3 * TIMEOUT)
-"""A time at which a lease renewed at T0 has expired."""
-
-
-def granted(raft: Raft) -> list[bool]:
-    """Drain a core's output, and return whether it granted each vote request."""
-    return [message.granted for _, message in raft.ready().messages if isinstance(message, RequestVoteReply)]
-
-
-def follower_with_prepare_qc() -> tuple[Raft, QuorumCertificate]:
-    """Return core a of three, following b in term 1, and the prepare QC of its only entry."""
-    raft = make_raft("a", 3)
-    follow(raft, "b", 1)
-    raft.step("b", make_append(raft, Entry(1, 1, "leads", b"b")), T0)
-    qc = make_qc(Vote("held", raft.voters.key, raft.log.last_point), "b", "c")
-    raft.step("b", qc, T0)
-    raft.ready()
-    return raft, qc
-
 
 # --- quorums ----------------------------------------------------------------------------------------------------------
 

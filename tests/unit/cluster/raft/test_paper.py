@@ -43,7 +43,7 @@ from tests.unit.cluster.raft.harness import (
     make_raft,
     make_vote_request,
 )
-from tests.unit.cluster.raft.test_replication import FIGURE_7
+from tests.unit.cluster.raft.replication_helpers import FIGURE_7
 
 
 def drain_messages(raft: Raft) -> list[tuple[str, RaftMessage]]:

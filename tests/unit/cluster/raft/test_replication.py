@@ -40,6 +40,7 @@ from tests.unit.cluster.raft.harness import (
     make_raft,
     make_voters,
 )
+from tests.unit.cluster.raft.replication_helpers import FIGURE_7
 
 
 def test_proposal_is_committed_on_all_nodes() -> None:
@@ -58,16 +59,6 @@ def test_proposal_is_accepted_up_to_max_entry_size() -> None:
         cluster.nodes["a"].propose(bytes(MAX_ENTRY_BYTES + 1), cluster.now)
     cluster.propose("a", bytes(MAX_ENTRY_BYTES))
     assert cluster.data("b") == [bytes(MAX_ENTRY_BYTES)]
-
-
-FIGURE_7 = {
-    "a": (1, 1, 1, 4, 4, 5, 5, 6, 6),
-    "b": (1, 1, 1, 4),
-    "c": (1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 6),
-    "d": (1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 7, 7),
-    "e": (1, 1, 1, 4, 4, 4, 4),
-    "f": (1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3),
-}
 
 
 def test_figure_7_all_followers_converge_on_leader_log() -> None:

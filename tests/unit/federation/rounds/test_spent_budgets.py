@@ -6,7 +6,7 @@ from msgspec import UNSET
 from appliance.federation.rounds.automatic_requests import SPENT_DELAY_S, SpentBudgetReporter
 from appliance.protocol.settings import TaskSettings
 from tests.unit.federation.rounds.entries import participation
-from tests.unit.federation.studies.test_provenance import CODE, History
+from tests.unit.federation.studies.provenance_helpers import CODE, History
 
 MEMBERS = ("node0", "node1", "node2")
 SCRIPT = TaskSettings("script", bundle=CODE)

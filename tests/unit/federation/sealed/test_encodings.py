@@ -25,7 +25,7 @@ from appliance.protocol.settings import Aggregation, Delivery
 from appliance.system import checksummed, files
 from appliance.system.checksummed import Absent
 from tests.unit.aggregation.layouts import materialize
-from tests.unit.federation.sealed.test_jobs import Pair, modified_base, run_round
+from tests.unit.federation.sealed.jobs_helpers import Pair, modified_base, run_round
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from appliance.common.errors import ApplianceError, DiskFullError, StateError
 from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.protocol.settings import Aggregation, StrategyName
 from appliance.system import temp_files
-from tests.unit.federation.sealed.test_jobs import Pair, add_updates, modified_base
+from tests.unit.federation.sealed.jobs_helpers import Pair, add_updates, modified_base
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.settings import Data
 from appliance.trainer.tabular.task import tabular
-from tests.unit.federation.sealed.test_jobs import Pair
+from tests.unit.federation.sealed.jobs_helpers import Pair
 
 OPTIONS = {"label": "paid", "classes": ["no", "yes"], "numbers": ["income"], "hidden": [4]}
 

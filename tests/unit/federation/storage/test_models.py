@@ -14,17 +14,11 @@ from appliance.federation.storage import verified_copies
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.updates import PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.system.checksummed import Absent, write_checksummed
+from tests.unit.federation.storage.models_helpers import save_update
 
 UPDATE = PendingUpdate(
     b"i" * 16, "digits", 7, compute_digest(b"base"), 12_000, b"counts", weights=memoryview(b"weights" * 100)
 )
-
-
-def save_update(store: UpdateStore, update: PendingUpdate) -> None:
-    """Write an update's weights and save it as the pending update."""
-    with store.weights.open_incoming() as incoming:
-        incoming.write(bytes(update.weights))
-        store.save(update, incoming.commit())
 
 
 def test_model_is_retrievable_by_digest_after_restart(tmp_path: Path) -> None:

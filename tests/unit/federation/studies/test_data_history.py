@@ -1,12 +1,9 @@
 """Model selection, patience and rollbacks never compare metrics across a change of a site's validation set."""
 
-import os
-
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.federation.studies.best_model import EvaluatedModel
 from appliance.federation.studies.data_history import (
     MAX_FREQUENT_RESTARTS,
     MAX_REPORTS_PER_ROUND,
@@ -16,37 +13,12 @@ from appliance.federation.studies.data_history import (
 from appliance.federation.studies.retained_models import retained_models
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import Metrics
-from appliance.protocol.operator_requests import CommittedChange, ReportData
+from appliance.protocol.operator_requests import ReportData
 from appliance.protocol.settings import Models, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from tests.unit.federation.rounds.entries import Log
-from tests.unit.federation.studies.test_state import SITES, SummedStudy
-
-
-class ChangingStudy(SummedStudy):
-    """A study whose best model, version 2, has an accuracy of 0.9."""
-
-    def __init__(self, site_metrics=UNSET, **settings):
-        super().__init__(protocol=4, site_metrics=site_metrics, **settings)
-        self.evaluate(0.1, 0.9)
-
-    def evaluate(self, *accuracies):
-        for accuracy in accuracies:
-            self.train_round(*[accuracy] * 4)
-
-    def report(self, site="node1", *, validation=True, studies=None, **fields):
-        count = self.state.progress.data.state_of(site).changes + 1
-        state = DataState(revision=count, changes=count, validation_changes=count if validation else 0)
-        report = replace(ReportData("s", self.state.digest, self.plan.round, state), **fields)
-        return (studies or self.studies).apply_change(CommittedChange(os.urandom(16), site, 0.0, report))
-
-    @property
-    def best(self):
-        return self.state.lineage.tracker.best.version
-
-    def would_roll_back(self):
-        head = EvaluatedModel(self.plan.head.version, self.plan.base, Metrics(0.1, 0.9, 4000))
-        return bool(self.state.rollback_reason(head, self.plan.vote))
+from tests.unit.federation.studies.data_history_helpers import ChangingStudy
+from tests.unit.federation.studies.state_helpers import SITES
 
 
 @pytest.mark.parametrize(("validation", "best"), [(True, 4), (False, 2)])

@@ -7,7 +7,7 @@ from appliance.federation.studies.upgrade import upgrade_study
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.operator_requests import ReportData
 from appliance.protocol.settings import TaskSettings
-from tests.unit.federation.studies.test_provenance import CODE, History
+from tests.unit.federation.studies.provenance_helpers import CODE, History
 
 
 def report(log, name, state):

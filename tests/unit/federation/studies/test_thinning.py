@@ -12,24 +12,8 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.federation.studies.state_size import describe_unmet_retention
 from appliance.protocol.operator_requests import CommittedChange, SetStudyState
 from appliance.protocol.settings import Models
-from tests.unit.federation.studies.lineage_feed import BEST_VERSION, YEAR, Feed, digest_of
-
-LIMIT = 40
-
-
-def reduce_limits(monkeypatch, limit=LIMIT, interval=10):
-    monkeypatch.setattr("appliance.federation.studies.state.RETAINED_ENTRIES", limit)
-    monkeypatch.setattr("appliance.federation.studies.lineage.DETAILED_ENTRIES", 5)
-    monkeypatch.setattr(state_size, "THINNING_INTERVAL_ROUNDS", interval)
-
-
-def fed(rounds, names=("s",), **options):
-    feed = Feed(**options)
-    for name in names:
-        assert not feed.start(name)
-        for _ in range(rounds):
-            feed.commit(name)
-    return feed
+from tests.unit.federation.studies.lineage_feed import BEST_VERSION, YEAR, digest_of
+from tests.unit.federation.studies.thinning_helpers import LIMIT, fed, reduce_limits
 
 
 @pytest.mark.slow

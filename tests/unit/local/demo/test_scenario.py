@@ -14,7 +14,7 @@ from appliance.local.demo import scenario
 from appliance.local.demo.scenario import DemoScenario
 from appliance.sdk.views.status import Status, UpdateView
 from appliance.sdk.views.studies import StudyView
-from tests.unit.local.test_cluster_checks import Node, cluster
+from tests.unit.local.cluster_checks_helpers import Node, cluster
 from tests.unit.node.api.entries import entry
 from tests.unit.node.api.fake import STATUS
 

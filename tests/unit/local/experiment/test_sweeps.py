@@ -3,13 +3,8 @@
 import re
 
 from appliance.local.experiment import failover, learning_rate
-from appliance.local.experiment.failover import FailoverSample
-from appliance.local.experiment.learning_rate import Trial
 from appliance.local.experiment.result import Chart
-from appliance.sdk.views.status import UpdateView
-from tests.unit.node.api.entries import entry
-
-KILLS = [FailoverSample(f"node{number % 5}", 0.5 + number / 10, 1.0 + number / 4) for number in range(10)]
+from tests.unit.local.experiment.sweeps_helpers import KILLS, _trial
 
 
 def test_failover_result_compares_election_time_with_paper() -> None:
@@ -26,12 +21,6 @@ def test_failover_result_fails_on_safety_violation() -> None:
     result = failover.build_result(KILLS, ["a reports multiple leaders in term 3"], data="mnist", seed=3)
     assert not result.reached
     assert re.search(r"a reports multiple leaders .*term 3", result.findings[2])
-
-
-def _trial(rate: float, *accuracies: float, diverged: bool = False) -> Trial:
-    models = [entry(r, a, 1 - a) for r, a in enumerate((0.1, *accuracies))]
-    updates = [] if diverged else [UpdateView(len(accuracies), 100, local, 0.5) for local in (0.90, 0.92)]
-    return Trial(rate, models, updates, diverged)
 
 
 def test_sweep_reports_best_rate_and_leaves_gap_for_diverged_trial() -> None:

@@ -11,30 +11,12 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.site_reports import agrees_with, build_report, is_permitted, pool_reports
 from appliance.cluster.raft.messages import MAX_ENTRY_BYTES
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.node.api.reported_metrics import MetricsReport, complete_counts, convert_report, declared_metrics
+from appliance.node.api.reported_metrics import complete_counts, convert_report
 from appliance.protocol.metrics import display_metric_names, without_internal_metrics
 from appliance.protocol.model_metadata import MetricNames, Norms
-from appliance.protocol.settings import Privacy, Rounds
-from appliance.protocol.study import Study
-from appliance.site.payloads import encode_metrics, to_count
-from appliance.site.work_orders import WorkOrder
-
-SHARED, HIDDEN = Privacy("sum", site_metrics="shared"), Privacy("sum")
-
-
-def report(metrics, samples=100):
-    return msgspec.json.decode(encode_metrics(metrics, samples), type=MetricsReport)
-
-
-def order_for(initial_metrics, privacy=SHARED, **rounds):
-    study = Study("s", privacy=privacy, rounds=Rounds(**rounds))
-    metrics = declared_metrics(report(initial_metrics), WorkOrder("first", 1, None, study))
-    return WorkOrder("train", 1, None, study, metrics=metrics)
-
-
-def shared_counts(order, metrics, samples=100):
-    empty = Counts.empty_for(order)
-    return empty.decode_like(convert_report(report(metrics, samples), order).counts or empty.encode())
+from appliance.protocol.settings import Privacy
+from appliance.site.payloads import to_count
+from tests.unit.node.api.reported_metrics_helpers import HIDDEN, SHARED, order_for, report, shared_counts
 
 
 def pooled(*sites, privacy=SHARED):

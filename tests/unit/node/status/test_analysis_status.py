@@ -8,7 +8,7 @@ from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from tests.unit.federation.rounds.cores import START, commit, follow, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
-from tests.unit.node.status.test_status import _status
+from tests.unit.node.status.status_helpers import _status
 
 SITES = ("node1", "node2", "node3")
 ANALYSIS = Study("a", task=TaskSettings("statistics", kind="analysis"), privacy=Privacy("sum", sites=SITES))

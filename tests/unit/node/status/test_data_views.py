@@ -8,8 +8,8 @@ from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.data import DataView, compare_validation_sets
 from appliance.sdk.views.models import EvaluationView
-from tests.unit.federation.studies.test_data_history import ChangingStudy
-from tests.unit.node.status.test_diagnostics import healthy, study
+from tests.end_to_end.browser.scenes import healthy, study
+from tests.unit.federation.studies.data_history_helpers import ChangingStudy
 
 OPTIONS = {"label": "y", "classes": ["0", "1"], "numbers": ["a", "b"], "split": {"group": "id"}}
 LOG_OF_A = {"c": {"of": "a", "transform": "log"}}

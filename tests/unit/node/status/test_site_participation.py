@@ -7,7 +7,7 @@ import pytest
 from appliance.common.absence_reasons import SITE_ABSENCE_TEXTS
 from appliance.evidence import check
 from appliance.node.status.site_participation import site_participation
-from tests.unit.federation.studies.test_thinning import fed, reduce_limits
+from tests.unit.federation.studies.thinning_helpers import fed, reduce_limits
 
 
 def approved(rounds):

@@ -1,61 +1,21 @@
 """A node's status: peer liveness, wait reasons, the summary line and the full view."""
 
-from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
-
-import msgspec
 from msgspec.structs import replace
 
 from appliance.cluster.raft.ready import Role
-from appliance.common.ids import Monotonic
 from appliance.federation.rounds.actions import WaitReason
-from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.provenance import find_origins
-from appliance.node.status.builder import build_status, certificate_view, summary
+from appliance.node.status.builder import summary
 from appliance.node.status.model_views import lineage_view
 from appliance.node.status.peer_liveness import PeerLiveness
 from appliance.node.status.waits import current_waits, waiting_view
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, Rounds
-from appliance.sdk.views.status import NetworkView, Status, WaitingView
-from tests.end_to_end.browser.scenes import error_fault
+from appliance.sdk.views.status import WaitingView
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, first_entry, follow, lead, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
-
-
-def _at(seconds: float) -> Monotonic:
-    return Monotonic(START + seconds)
-
-
-def _liveness(*live: str) -> PeerLiveness:
-    peers = PeerLiveness(("node1", "node2"), START)
-    peers.observe(frozenset(live), START)
-    return peers
-
-
-def _status(core: NodeCore, peers: PeerLiveness, **changes: object) -> Status:
-    end = datetime.now(UTC) + timedelta(days=30)
-    identity = SimpleNamespace(
-        expires_at=end, ca_expires_at=end + timedelta(days=270), lifetime_days=825, ca_lifetime_days=3650, anchor=None
-    )
-    status = build_status(
-        core,
-        peers,
-        now=_at(10.0),
-        started=START,
-        wall_now=datetime.now(UTC),
-        certificate=certificate_view(identity, datetime.now(UTC)),
-        turns={"node1": 2},
-        reply_keys_ready=8,
-        progress=0.5,
-        update=None,
-        network=NetworkView({}, {}, {}),
-        faults=[error_fault("training", "no data"), error_fault("state", "disk full")],
-        disk=None,
-    )
-    return msgspec.structs.replace(status, **changes)
-
+from tests.unit.node.status.status_helpers import _at, _liveness, _status
 
 # --- peers ------------------------------------------------------------------------------------------------------------
 

@@ -11,45 +11,15 @@ from appliance.node.status.data_warnings import DataWarning, data_fault
 from appliance.node.status.study_details import norm_limit_view
 from appliance.node.status.study_findings import has_unchanged_weights, is_without_metrics, study_findings
 from appliance.node.status.study_stalls import StudyStallDetector, stall_limit_s
-from appliance.protocol.model_metadata import CountedRounds, GlobalModel, Metrics, Norms, SiteReport
-from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings
-from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.model_metadata import CountedRounds, Metrics, Norms, SiteReport
+from appliance.protocol.settings import Aggregation, Rounds, TaskSettings
+from appliance.protocol.study import Study
 from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.model_versions import resolve_alias
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import SiteView, StallView, StudyDetails
 from tests.end_to_end.browser.scenes import NODES, healthy, study
-
-ROUNDS = Rounds()
-METRICS = Metrics(0.9, 0.3, 100)
-
-
-def trained(rounds: Rounds = ROUNDS, judged: Metrics | None = METRICS, versions: int = 4, **last: object) -> StudyState:
-    digests = [compute_digest(bytes([version])) for version in range(versions)]
-    models = [
-        GlobalModel(
-            study="digits",
-            version=version,
-            round=version,
-            term=1,
-            leader="node0",
-            digest=digest,
-            base=digests[version - 1] if version else None,
-            members=3,
-            updates=3 if version else 0,
-            samples=300,
-            committed_at=0.0,
-            duration_s=1.0,
-            task="toy",
-            judged=judged if version else None,
-        )
-        for version, digest in enumerate(digests)
-    ]
-    models[-1] = replace(models[-1], **last)
-    initial = InitialModel(digest=digests[0], task="toy", model_bytes=100)
-    return StudyState(
-        Study(name="digits", rounds=rounds, privacy=Privacy("sealed")), initial, "node0", 0.0, models=models
-    )
+from tests.unit.node.status.study_problems_helpers import METRICS, ROUNDS, trained
 
 
 def kinds(state: StudyState) -> list[str]:

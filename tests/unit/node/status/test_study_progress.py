@@ -11,7 +11,7 @@ from appliance.protocol.settings import Rounds, TaskSettings
 from tests.end_to_end.browser.scenes import study
 from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, follow, new_core
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
-from tests.unit.node.status.test_status import _liveness, _status
+from tests.unit.node.status.status_helpers import _liveness, _status
 
 
 def _trained(commit_times, *, duration_s=10.0, **rounds):

@@ -9,8 +9,7 @@ from PIL import Image
 from appliance.common.data_problems import DataError
 from appliance.tables.read_mode import ReadMode
 from appliance.trainer.images.decoding import survey_images
-from tests.unit.trainer.images.samples import save
-from tests.unit.trainer.images.test_labels import (
+from tests.unit.trainer.images.labels_helpers import (
     NEW,
     ROOT,
     TABLE,
@@ -22,7 +21,8 @@ from tests.unit.trainer.images.test_labels import (
     write,
     write_chexpert,
 )
-from tests.unit.trainer.images.test_task import run
+from tests.unit.trainer.images.samples import save
+from tests.unit.trainer.images.task_helpers import run
 
 FILES = [f"{i}.png" for i in range(40)]
 

@@ -5,7 +5,7 @@ import pytest
 from appliance.protocol.settings import IMAGE_TASK, Data
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
 from tests.unit.trainer.changing_table import ChangingSite
-from tests.unit.trainer.images.test_labels import ROOT, TABLE, _in_scratch, write  # noqa: F401 - a fixture
+from tests.unit.trainer.images.labels_helpers import ROOT, TABLE, _in_scratch, write  # noqa: F401 - a fixture
 
 DATA = Data("images", ROOT, labels=TABLE)
 FILES = [f"{i}.png" for i in range(150)]

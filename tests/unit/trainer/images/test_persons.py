@@ -17,8 +17,8 @@ from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.images.dataset import load_datasets
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
 from appliance.trainer.process.study_session import create_trainer
-from tests.unit.trainer.images.test_labels import ROOT, TABLE, _in_scratch, write  # noqa: F401 - a fixture
-from tests.unit.trainer.images.test_task import CONFIG, SMALL, run
+from tests.unit.trainer.images.labels_helpers import ROOT, TABLE, _in_scratch, write  # noqa: F401 - a fixture
+from tests.unit.trainer.images.task_helpers import CONFIG, SMALL, run
 
 DATA = Data("images", ROOT, labels=TABLE, id="who")
 FILES = [f"x/{number}.png" for number in range(30)]

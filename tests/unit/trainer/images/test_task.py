@@ -11,14 +11,11 @@ from threading import Event
 import numpy as np
 import pytest
 import torch
-from click.testing import CliRunner
 from PIL import Image
 from safetensors.torch import save_file
 
 from appliance.aggregation.model_schema import Schema
-from appliance.cli.main import main
 from appliance.common.errors import OperatorError
-from appliance.config.config import load
 from appliance.protocol.settings import Data, Machine
 from appliance.study_setup.study_file import load_study
 from appliance.task_types.image_options import ImageOptions
@@ -33,16 +30,9 @@ from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.vision import declare_operators
 from tests.unit.trainer.images.samples import save, write_classes
+from tests.unit.trainer.images.task_helpers import CONFIG, SMALL, run, trainer_of
 
 pytestmark = pytest.mark.slow
-CONFIG = ("--config", "c/node0/node.toml")
-SMALL = ("--architecture", "squeezenet1_1", "--size", 32)
-
-
-def run(*arguments, status=0):
-    result = CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False)
-    assert result.exit_code == status, result.output
-    return " ".join(result.output.split())
 
 
 @pytest.fixture
@@ -54,12 +44,6 @@ def sites(tmp_path, monkeypatch):
     for site, classes in {"n": ["cat", "dog"], "s": ["ant", "Cat"], "w": ["dog"]}.items():
         write_classes(Path(site), classes)
     run("init", "c", *(f"--data=images:{site}" for site in "nsw"), "--task-folder", ".")
-
-
-def trainer_of(name, workers=0):
-    config = load(Path(CONFIG[1]))
-    machine = Machine(workers=workers)
-    return create_trainer(load_study(Path(f"{name}.toml")), config.data, machine, Path("state"), config.studies.code)
 
 
 def edit(name, old, new):

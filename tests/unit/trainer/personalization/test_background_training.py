@@ -20,7 +20,7 @@ from appliance.trainer.personalization.store import LocalModelRecord, LocalModel
 from appliance.trainer.trainer import Trainer
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
-from tests.unit.trainer.personalization.test_local_model import (
+from tests.unit.trainer.personalization.local_model_helpers import (
     OLD_WEIGHTS,
     STUDY,
     Large,

@@ -16,39 +16,26 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.protocol.model_metadata import Gain
-from appliance.protocol.settings import Rounds, TaskSettings, Training
+from appliance.protocol.settings import TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.local_model import LocalModel
-from appliance.trainer.personalization.local_training import LARGE_MODEL_BYTES, LocalTraining
-from appliance.trainer.personalization.store import EnsembleWeights, LocalModelRecord, LocalModelStore
+from appliance.trainer.personalization.local_training import LocalTraining
+from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.personalization.study_loss import Interrupted
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
+from tests.unit.trainer.personalization.local_model_helpers import (
+    OLD_WEIGHTS,
+    STUDY,
+    Large,
+    SumRegression,
+    Sums,
+    samples,
+    store_as_earlier_release,
+)
 
 pytestmark = pytest.mark.slow
-
-STUDY = Study("sums", rounds=Rounds(last=6), training=Training(learning_rate=0.05, epochs=2, batch_size=16))
-OLD_WEIGHTS = EnsembleWeights(0.9, [3.0, -3.0])
-
-
-class Sums(Task):
-    """Classifies whether the sum of three features is positive."""
-
-    name = "sums"
-    classes = 2
-
-    def network(self) -> nn.Module:
-        return nn.Linear(3, 2)
-
-
-class SumRegression(Sums):
-    """Regresses the sum of three features."""
-
-    classes = 0
-
-    def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        return (outputs[:, 0] - targets).square().mean()
 
 
 class CustomLoop(Sums):
@@ -64,29 +51,8 @@ class CustomLoop(Sums):
             tell(done / 5)
 
 
-class Large(Sums):
-    """Has frozen weights just over the size limit, and counts its training steps."""
-
-    steps = 0
-
-    def network(self) -> nn.Module:
-        network = nn.Linear(3, 2)
-        network.backbone = nn.Parameter(torch.zeros(LARGE_MODEL_BYTES // 4), requires_grad=False)
-        return network
-
-    def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        self.steps += outputs.requires_grad
-        return super().loss(outputs, targets)
-
-
 class LargeCustomLoop(Large, CustomLoop):
     pass
-
-
-def samples(rows: int, seed: int = 0, kind: type[Task] = Sums) -> Samples:
-    features = torch.randn(rows, 3, generator=torch.Generator().manual_seed(seed))
-    sums = features.sum(1)
-    return Samples(features, sums if kind is SumRegression else (sums > 0).long())
 
 
 class Site:
@@ -114,15 +80,6 @@ class Site:
     def run(self, stop: Event | None = None) -> LocalModelRecord | None:
         self.local_model.run(stop or Event(), self.models.get, self.gains.append)
         return self.store.get(STUDY.name)
-
-
-def store_as_earlier_release(directory: Path, global_digest: Digest) -> None:
-    """Write the files of release 0.2, with an untrained local model."""
-    trainer = Trainer(STUDY.training, Sums(samples(120), samples(40, 1)))
-    model = LocalModelStore(directory).put_model(STUDY.name, trainer.initial_model())
-    record = {"study": STUDY, "rows": trainer.data_digest, "model": model, "parts": {global_digest: OLD_WEIGHTS}}
-    (directory / "own" / "sums.json.new").write_bytes(msgspec.json.encode(record))
-    (directory / "own" / "sums.json.new").rename(directory / "own" / "sums.json")
 
 
 class SetAfterPolls(Event):

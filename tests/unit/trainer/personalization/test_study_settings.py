@@ -29,7 +29,7 @@ from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.shared_tensors import Network
-from tests.unit.trainer.personalization.test_local_model import Sums, samples
+from tests.unit.trainer.personalization.local_model_helpers import Sums, samples
 
 pytestmark = pytest.mark.slow
 

@@ -1,40 +1,13 @@
 """A sample reaches a private round's result only through its own clipped gradient and score."""
 
-from threading import Event
-from types import SimpleNamespace
-
 import pytest
 import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
-from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.task import Samples, Stored
-from appliance.trainer.trainer import Trainer
-from tests.unit.trainer.privacy.points import TRAINING, points
-from tests.unit.trainer.privacy.test_clipping import Call, Remembering, embedding, linear
-from tests.unit.trainer.test_any_model import CustomTask
-
-FEATURES, LABELS = points(12), torch.arange(12) % 4
-DATA = Samples(FEATURES, LABELS)
-
-
-def noiseless(network, training=DATA, held_out=DATA, charge=lambda _: None, **hooks):
-    """Return a private trainer with full batches and no noise, whose results can be compared."""
-    account = SimpleNamespace(
-        plan=PrivacyPlan(1e-5, 1e-12, 12, 12, 3, 2, 1.0, 0.0),
-        rng=SecureRandom(),
-        check_round_budget=lambda: None,
-        charge_round=charge,
-        query=lambda _key, _fraction, compute: compute(),
-    )
-    return Trainer(TRAINING, CustomTask(network, training, held_out=held_out, classes=4, **hooks), account=account)
-
-
-def train(trainer):
-    return trainer.train(trainer.initial_model(), round=1, stop=Event())
-
+from tests.unit.trainer.privacy.clipping_helpers import Call, Remembering, embedding, linear
+from tests.unit.trainer.privacy.sample_isolation_helpers import FEATURES, LABELS, noiseless, picky, train
 
 STATEFUL = {
     **{way: lambda way=way: Remembering(way) for way in Remembering.WAYS},
@@ -51,14 +24,6 @@ def test_evaluation_leaves_no_trace_in_the_update_or_in_other_scores(name):
     reordered = noiseless(STATEFUL[name], held_out=Samples(FEATURES.flip(0), LABELS.flip(0)))
     reordered.evaluate(reordered.initial_model())  # exact, for this site only
     assert train(reordered) == expected
-
-
-def picky():
-    def forward(layer, rows):
-        assert rows.max() < 50
-        return layer(rows)
-
-    return Call(linear(), forward)
 
 
 class Files(list):

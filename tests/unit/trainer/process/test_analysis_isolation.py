@@ -11,7 +11,7 @@ from appliance.common.ids import compute_digest
 from appliance.protocol.settings import TaskSettings
 from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.process.analysis_loader import load_analysis
-from tests.unit.analysis.test_run import SITES
+from tests.unit.analysis.run_helpers import SITES
 
 HELPER = "FACTOR = 2\n"
 CACHING = """

@@ -16,8 +16,8 @@ from appliance.trainer.process.loaded_data import LoadedData
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.process.task_files import TaskFiles
 from tests.end_to_end.process.waiting import until
+from tests.unit.trainer.process.changed_data_helpers import STUDY
 from tests.unit.trainer.process.tables import export
-from tests.unit.trainer.process.test_changed_data import STUDY
 
 
 def export_atomically(table, rows):

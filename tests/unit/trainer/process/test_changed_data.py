@@ -8,18 +8,17 @@ from appliance.aggregation.initial_model import describe_initial_model
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Data, Machine, Privacy, Rounds, Training
 from appliance.protocol.study import Amends, Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.loaded_data import LoadedData
 from appliance.trainer.process.study_session import Session, create_trainer
+from tests.unit.trainer.process.changed_data_helpers import STUDY
 from tests.unit.trainer.process.tables import TASK, export
 
 pytestmark = pytest.mark.slow
-
-STUDY = Study("s", task=TaskSettings(**TASK), training=Training(epochs=1), rounds=Rounds(last=2))
 
 
 class Site:

@@ -16,7 +16,7 @@ from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
 from tests.end_to_end.process.waiting import until
-from tests.unit.config.test_config import MINIMAL_CONFIG
+from tests.unit.config.config_helpers import MINIMAL_CONFIG
 
 FILES = ("train/cat/1.png", "test/cat/1.png", "labels.csv")
 

@@ -16,7 +16,7 @@ from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.loading.workspace import workspace_path
 from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until
-from tests.unit.trainer.process.test_task_process import TASK, TrainerProcess
+from tests.unit.trainer.process.task_process_helpers import TASK, TrainerProcess
 
 pytestmark = pytest.mark.slow
 

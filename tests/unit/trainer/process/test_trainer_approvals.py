@@ -16,7 +16,7 @@ from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.programs.program_data import ProgramData
 from appliance.trainer.programs.runner import ProgramRunner
-from tests.unit.consent.test_argument_rules import ALLOWED, script
+from tests.unit.consent.argument_rules_helpers import ALLOWED, script
 
 ORIGINAL = Study(name="base", rounds=Rounds(last=3), privacy=Privacy("sealed", sites=("a", "b", "c"), epsilon=1.0))
 

@@ -19,7 +19,7 @@ from appliance.trainer.tabular.calibration import CALIBRATION_TENSOR, IntervalCa
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.trainer import Trainer
 from tests.unit.trainer.privacy import points
-from tests.unit.trainer.tabular.test_regression import columns, make, write
+from tests.unit.trainer.tabular.regression_helpers import columns, make, write
 
 pytestmark = pytest.mark.slow
 OPTIONS = {"label": "y", "numbers": [*"abcdefghij"], "hidden": [64], "calibrate": True}

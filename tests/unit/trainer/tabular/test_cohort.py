@@ -24,7 +24,7 @@ from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.exported_features import read_features
 from appliance.trainer.tabular.schema_check import match_report
 from appliance.trainer.tabular.task import tabular
-from tests.unit.trainer.tabular.test_predict import run
+from tests.unit.trainer.tabular.predict_helpers import run
 
 ROWS = np.arange(200)
 OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["x"], "hidden": []}

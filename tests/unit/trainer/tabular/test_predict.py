@@ -25,8 +25,8 @@ from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.feature_encoder import Encoder
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import build_network
+from tests.unit.trainer.tabular.predict_helpers import OPTIONS, run
 
-OPTIONS = {"label": "y", "classes": ["no", "yes"], "numbers": ["x"], "hidden": []}
 REGRESSION = {"label": "y", "numbers": ["x"], "hidden": []}
 ADDED = ["y_predicted", "y_no", "y_yes"]
 
@@ -34,16 +34,6 @@ ADDED = ["y_predicted", "y_no", "y_yes"]
 def _read_workbook(path):
     sheet = CalamineWorkbook.from_path(path).get_sheet_by_index(0, load_merged_cells=False)
     return sheet.to_python()
-
-
-def run(source, target, options=OPTIONS, **more):
-    """Predict with a model whose probability of the last class is sigmoid(x). Return the reported lines."""
-    state = {name: torch.zeros_like(each) for name, each in build_network(parse_options(options)).state_dict().items()}
-    if "1.weight" in state:
-        state["1.weight"][-1, 0] = 1
-    lines = []
-    predict(options, safetensors.torch.save(state), source, target, report=lines.append, **more)
-    return lines
 
 
 def run_csv(tmp_path, content, options=OPTIONS, **more):

@@ -24,7 +24,7 @@ from appliance.trainer.process.study_session import create_trainer, load_site_ta
 from appliance.trainer.tabular.dataset import read_dataset, validation_mask
 from appliance.trainer.tabular.schema_check import match_report
 from appliance.trainer.tabular.task import tabular
-from tests.unit.trainer.tabular.test_predict import run
+from tests.unit.trainer.tabular.predict_helpers import run
 
 pytestmark = pytest.mark.slow
 

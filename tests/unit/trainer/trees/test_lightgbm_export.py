@@ -12,7 +12,7 @@ from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.exported_features import read_features
 from appliance.trainer.trees.model import TreeModel
-from tests.unit.aggregation.trees.test_monotone import CODE_COUNTS, DIRECTIONS, NUMBERS, grown
+from tests.unit.aggregation.trees.monotone_helpers import CODE_COUNTS, DIRECTIONS, NUMBERS, grown
 
 CATEGORIES = {"town": ["Köln", 'the "Hague"', "東京"], "shop": 39}
 OPTIONS = {"label": "y", "model": "trees", "numbers": NUMBERS, "categories": CATEGORIES}

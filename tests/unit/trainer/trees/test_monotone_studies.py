@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from appliance.trainer.personalization.ensemble import load_personalized
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.tabular.predict import predict
-from tests.unit.trainer.trees.test_tree_studies import make_trainer, seeded, simulate  # noqa: F401 - a fixture
+from tests.unit.trainer.trees.tree_studies_helpers import make_trainer, seeded, simulate  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
 MONOTONE = {"debt": "increasing", "log_income": "decreasing"}

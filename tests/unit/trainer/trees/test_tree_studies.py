@@ -1,10 +1,8 @@
 """Studies with trees, through the simulation's encoding and rules. The noise is seeded."""
 
 import io
-import random
 from threading import Event
 
-import joblib
 import lightgbm
 import numpy as np
 import pandas as pd
@@ -20,28 +18,22 @@ from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.aggregation.trees.queries import round_query
 from appliance.common.errors import OperatorError
-from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.local.simulation.simulation import Simulation
-from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings
+from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.export.program import export_program
-from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.trees.model import load_model
 from appliance.trainer.trees.site_sums import SiteSums
+from tests.unit.trainer.trees.tree_studies_helpers import (
+    make_trainer,
+    seeded,  # noqa: F401 - a fixture
+    simulate,
+)
 
 pytestmark = pytest.mark.slow
 LABELS = {"binary": {"classes": [0, 1]}, "many": {"classes": [*range(6)]}, "amount": {}}
-
-
-@pytest.fixture(autouse=True)
-def seeded(monkeypatch):
-    noise = SecureRandom(random.Random(0).randbytes)
-    monkeypatch.setattr("appliance.trainer.trees.trainer.SecureRandom", lambda: noise)
-    with joblib.parallel_config(backend="sequential"):
-        yield
 
 
 @pytest.fixture
@@ -64,16 +56,6 @@ def make_study(label, **changes):
     task = TaskSettings("tabular", options=options | {"unlisted_buckets": 1024} | LABELS.get(label, {}) | changes)
     rounds = Rounds(last=30, patience=15, watch="loss" if LABELS.get(label) else "R2")
     return Study("s", task=task, rounds=rounds, privacy=Privacy("sum", site_metrics="shared"))
-
-
-def simulate(study, sites, rounds=20, behavior=None):
-    simulation = Simulation(study, sites[:3], sites[0].path.parent)
-    list(simulation.run(rounds, study.aggregation, behavior))
-    return simulation
-
-
-def make_trainer(study, site):
-    return create_trainer(study, {study.task.data: site}, Machine(), site.path.parent, None)
 
 
 def send(trainer, model):
