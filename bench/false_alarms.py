@@ -16,11 +16,11 @@ import joblib
 import msgspec
 import numpy as np
 
-from appliance.local.demo.fraud.scenario import TASK
-from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.local.simulation.simulation import Simulation
+from appliance.demo.fraud.scenario import TASK
 from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
 from appliance.protocol.study import Study
+from appliance.simulation.secure_sum import SiteBehavior
+from appliance.simulation.simulation import Simulation
 from bench import site_data
 from bench.site_checks import SiteChecks
 

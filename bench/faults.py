@@ -24,13 +24,13 @@ import numpy as np
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import parse_model, read_network_layout, serialize
 from appliance.aggregation.wide_ring import Words
+from appliance.demo.fraud.scenario import TASK
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.round_plan import RoundPlan
-from appliance.local.demo.fraud.scenario import TASK
-from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Aggregation, Privacy, Rounds, Training
 from appliance.protocol.study import Study
+from appliance.simulation.secure_sum import SiteBehavior
+from appliance.simulation.simulation import Simulation
 from bench import site_data
 from bench.site_checks import SiteChecks
 

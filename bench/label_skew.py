@@ -25,9 +25,9 @@ from msgspec.structs import replace
 
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
-from appliance.local.simulation import workers
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.simulation import workers
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.study_file import load_study
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.trainer.images import task

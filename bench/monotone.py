@@ -15,8 +15,8 @@ import pandas as pd
 import torch
 from msgspec.structs import replace
 
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.simulation.simulation import Simulation
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.dataset import read_dataset

@@ -35,15 +35,15 @@ from numpy.typing import NDArray
 from appliance.aggregation.serialization import parse_model, read_network_layout, serialize
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
-from appliance.local.cluster_checks import wait_until
-from appliance.local.demo.fraud.payments import BANKS, generate_payments
-from appliance.local.demo.fraud.scenario import TASK
-from appliance.local.simulation.simulation import Simulation
+from appliance.demo.cluster import LocalCluster, NodeProcess, find_free_base_port
+from appliance.demo.cluster_checks import wait_until
+from appliance.demo.fraud.payments import BANKS, generate_payments
+from appliance.demo.fraud.scenario import TASK
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Data, Delivery, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
+from appliance.simulation.simulation import Simulation
 from appliance.trainer.personalization.ensemble import PersonalizedModel, load_personalized
 from appliance.trainer.personalization.store import EnsembleWeights, LocalModelStore
 from appliance.trainer.tabular import boosting

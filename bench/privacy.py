@@ -16,9 +16,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 
 SITES = 5
 TRAINING = Training(batch_size=600, learning_rate=0.003)

@@ -17,9 +17,9 @@ import numpy as np
 import pandas as pd
 from sklearn.metrics import roc_auc_score
 
-from appliance.local.demo.fraud.scenario import write_datasets
-from appliance.local.simulation.simulation import Simulation
+from appliance.demo.fraud.scenario import write_datasets
 from appliance.protocol.settings import Data
+from appliance.simulation.simulation import Simulation
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.dataset import read_dataset

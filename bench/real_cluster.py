@@ -10,7 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from appliance.node.status.history import RoleChange
 from appliance.sdk.client import NodeApi
 from bench.links.network import SiteNamespace

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, Round
-from appliance.local.cluster import LocalCluster, NodeProcess, exit_on_interrupt
-from appliance.local.cluster_checks import agreed_leader, all_have_version, fetch_elections, is_retraining, wait_until
-from appliance.local.demo.scenario import PAPER_PRIVACY, demo_plan
+from appliance.demo.cluster import LocalCluster, NodeProcess, exit_on_interrupt
+from appliance.demo.cluster_checks import agreed_leader, all_have_version, fetch_elections, is_retraining, wait_until
+from appliance.demo.scenario import PAPER_PRIVACY, demo_plan
 from appliance.node.membership.cluster_init import create_cluster
 from appliance.protocol.settings import Delivery
 from appliance.sdk.views.status import Status

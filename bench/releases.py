@@ -4,11 +4,10 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster import cli_command
 from bench.peers.environments import CACHE, REPOSITORY
 
 _PACKAGES = ("appliance", "p2pfl_node", "tests")
@@ -18,7 +17,7 @@ _PACKAGES = ("appliance", "p2pfl_node", "tests")
 class Release:
     """An installation of p2pfl-node: its command, the interpreter that has its SDK, and its source if it has any."""
 
-    command: Sequence[str] = field(default_factory=cli_command)
+    command: Sequence[str] = (sys.executable, "-P", "-m", "appliance.cli.main")
     python: str = sys.executable
     python_path: str = str(REPOSITORY)
 

@@ -39,7 +39,7 @@ from pathlib import Path
 from typing import Literal
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster import LocalCluster, find_free_base_port
+from appliance.demo.cluster import LocalCluster, find_free_base_port
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Consensus, Delivery, Privacy, Rounds, TaskSettings
 from bench import isolation, networks

@@ -11,7 +11,6 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.wide_ring import Words
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.round_plan import RoundPlan
-from appliance.local.simulation.secure_sum import SiteBehavior
 from appliance.node.status.data_checks import (
     class_totals,
     fails_elsewhere,
@@ -21,6 +20,7 @@ from appliance.node.status.data_checks import (
 )
 from appliance.node.status.data_warnings import column_warnings
 from appliance.protocol.study import Study
+from appliance.simulation.secure_sum import SiteBehavior
 
 
 class SiteChecks(SiteBehavior):

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 
-from appliance.local.demo.fraud.payments import BANKS, generate_payments
+from appliance.demo.fraud.payments import BANKS, generate_payments
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.loading.task_code import code_digest
 

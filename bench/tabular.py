@@ -20,8 +20,8 @@ import pandas as pd
 from click.testing import CliRunner
 
 from appliance.cli.main import main as cli
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.study_file import load_study
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.task_types.tabular_options import parse_options

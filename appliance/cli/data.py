@@ -19,14 +19,14 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
 from appliance.drafting.descriptions.data_job import DescribeJob
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.readiness.access_job import AccessJob
 from appliance.readiness.missing_paths import find_missing_paths
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.row_counts import wrap_warning
 
 
 @click.group(

@@ -22,8 +22,8 @@ from appliance.config.config import Config, load
 from appliance.consent.privacy_limit import find_budget
 from appliance.consent.publications import ColumnChoices, DescriptionDraft, Publication, Publications
 from appliance.drafting.descriptions.data_job import PublishJob
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import Data
+from appliance.trainer_jobs.local_site import LocalSite
 
 
 @click.command(

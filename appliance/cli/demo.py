@@ -18,11 +18,11 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import program_command
 from appliance.cluster.consensus.raftos_shim import require_raftos
 from appliance.common.errors import OperatorError
-from appliance.local import paper_results
-from appliance.local.cluster import LocalCluster, exit_on_interrupt
-from appliance.local.demo.display import ConsoleDisplay, table_one, table_two
-from appliance.local.demo.interactive import run_interactive as stay_up
-from appliance.local.demo.scenario import DemoScenario, demo_plan, with_paper_design
+from appliance.demo import paper_results
+from appliance.demo.cluster import LocalCluster, exit_on_interrupt
+from appliance.demo.display import ConsoleDisplay, table_one, table_two
+from appliance.demo.interactive import run_interactive as stay_up
+from appliance.demo.scenario import DemoScenario, demo_plan, with_paper_design
 from appliance.node.membership.cluster_init import create_cluster
 from appliance.protocol.settings import Consensus, EngineName
 
@@ -128,7 +128,7 @@ def _validate_paper_options(story: str, engine: EngineName) -> None:
 
 
 def _run_fraud_demo(console: Console, folder: Path) -> None:
-    from appliance.local.demo.fraud import payments, scenario  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.demo.fraud import payments, scenario  # noqa: PLC0415 - imports PyTorch (slow)
 
     echo = functools.partial(console.print, highlight=False, soft_wrap=True)
     echo("generating payment data for five banks")
@@ -149,7 +149,7 @@ def _run_fraud_demo(console: Console, folder: Path) -> None:
 def _run_survival_demo(console: Console, folder: Path, *, is_kept: bool) -> None:
     from appliance.cli.shared.result_files import write_result  # noqa: PLC0415 - the other stories need none of these
     from appliance.cli.shared.result_tables import print_tables  # noqa: PLC0415 - as above
-    from appliance.local.demo.survival import patients, scenario  # noqa: PLC0415 - as above
+    from appliance.demo.survival import patients, scenario  # noqa: PLC0415 - as above
 
     echo = functools.partial(console.print, highlight=False, markup=False)
     hospitals = [patients.generate_patients(number) for number in range(len(patients.HOSPITALS))]

@@ -18,9 +18,9 @@ from appliance.common.shell import format_command
 from appliance.config.cluster_file import read_cluster_file
 from appliance.config.config import Config, load
 from appliance.evidence import check
-from appliance.jobs.local_site import LocalSite
 from appliance.sdk.client import NodeApi
 from appliance.system.files import read_if_exists, write_atomically
+from appliance.trainer_jobs.local_site import LocalSite
 
 _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do not publish it."
 

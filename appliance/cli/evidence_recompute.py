@@ -14,12 +14,12 @@ from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.recompute_job import RecomputeJob
 from appliance.protocol.settings import TaskSettings
 from appliance.study_setup.bundle_files import read_bundle
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import resolve_factory
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.recompute_job import RecomputeJob
 
 
 class _Study(msgspec.Struct):

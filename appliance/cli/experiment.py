@@ -13,15 +13,15 @@ from rich.console import Console
 from appliance import __version__
 from appliance.cli.init import ImageSource
 from appliance.cli.shared.help_layout import Group
-from appliance.local.cluster import exit_on_interrupt
-from appliance.local.experiment import report
-from appliance.local.experiment.failover import failover
-from appliance.local.experiment.leader_rotation import rotation
-from appliance.local.experiment.learning_rate import learning_rate
-from appliance.local.experiment.result import Result
-from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
-from appliance.local.experiment.table_one import table_one
-from appliance.local.experiment.table_two import table_two
+from appliance.demo.cluster import exit_on_interrupt
+from appliance.demo.experiment import report
+from appliance.demo.experiment.failover import failover
+from appliance.demo.experiment.leader_rotation import rotation
+from appliance.demo.experiment.learning_rate import learning_rate
+from appliance.demo.experiment.result import Result
+from appliance.demo.experiment.runner import ExperimentRunner, ProgressReporter
+from appliance.demo.experiment.table_one import table_one
+from appliance.demo.experiment.table_two import table_two
 from appliance.protocol.settings import Data, SourceName
 
 _Experiment = Callable[[ExperimentRunner], Result]

@@ -12,7 +12,7 @@ from appliance.cli.shared.options import PROGRAM
 from appliance.cli.shared.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.jobs.missing_modules import describe_missing_module
+from appliance.trainer_jobs.missing_modules import describe_missing_module
 
 
 class _Entry(NamedTuple):
@@ -37,7 +37,7 @@ _COMMANDS = {
     "backup": _Entry("backup", "Back up this site's node while it runs."),
     "restore": _Entry("backup", "Restore a backup on a stopped node or a new machine."),
     "data": _Entry("data", "Inspect tables, and describe them to the other sites."),
-    "simulate": _Entry("simulate", "Simulate a study or a script with many sites on this machine."),
+    "simulate": _Entry("simulate.command", "Simulate a study or a script with many sites on this machine."),
     "demo": _Entry("demo", "Demonstrate leader failover on a local cluster."),
     "experiment": _Entry("experiment", "Reproduce the paper's experiments on a local cluster."),
     "pki": _Entry("pki", "Manage the CA and node certificates."),

@@ -201,7 +201,7 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
 
 
 def _train_alone(setup: "ProcessSetup", order: AloneOrder) -> None:
-    from appliance.local.alone.run import AloneRun  # noqa: PLC0415 - for the child
+    from appliance.simulation.alone_on_node.run import AloneRun  # noqa: PLC0415 - for the child
 
     AloneRun(setup, order).run()
 

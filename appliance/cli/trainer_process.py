@@ -15,7 +15,6 @@ from msgspec.structs import replace
 import appliance
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.jobs import messages
 from appliance.protocol.settings import Data
 from appliance.system.files import state_errors
 from appliance.trainer.confinement import launch
@@ -26,6 +25,7 @@ from appliance.trainer.process.task_process import Replacement
 from appliance.trainer.programs.descendants import exit_with_parent
 from appliance.trainer.programs.environment import task_variables
 from appliance.trainer.programs.links import create_links
+from appliance.trainer_jobs import messages
 
 _SUCCESSOR = "appliance.cli.trainer_successor"
 

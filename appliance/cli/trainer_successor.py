@@ -8,11 +8,11 @@ from typing import NoReturn
 from appliance.cli.shared import log_setup
 from appliance.cli.trainer import create_setup
 from appliance.cli.trainer_process import SuccessorRequest
-from appliance.jobs import messages
 from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.export_signs import follow_writes
 from appliance.trainer.process.shared_status import SharedStatus
 from appliance.trainer.process.task_process import serve
+from appliance.trainer_jobs import messages
 
 
 def main(request_fd: int) -> NoReturn:

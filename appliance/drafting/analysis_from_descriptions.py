@@ -19,8 +19,8 @@ from appliance.drafting.label import Label
 from appliance.drafting.site_differences import code_warnings
 from appliance.drafting.statistics_plan import draft_analyses
 from appliance.drafting.study_text import comment
-from appliance.jobs.job import Ask, Caller
 from appliance.tables.value_matching import normalize_value
+from appliance.trainer_jobs.job import Ask, Caller
 
 _UNCHECKED = "rare values, missing values and ranges"
 

@@ -6,9 +6,9 @@ from typing import Any, ClassVar
 import msgspec
 from msgspec import Struct
 
-from appliance.jobs.job import Caller, Job
 from appliance.protocol.settings import Data
 from appliance.trainer.programs.missing_packages import run_probe
+from appliance.trainer_jobs.job import Caller, Job
 
 
 class Installed(Struct, frozen=True):

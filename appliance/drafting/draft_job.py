@@ -5,8 +5,8 @@ from typing import Any, ClassVar
 
 from appliance.drafting.draft import Draft
 from appliance.drafting.study_text import Target
-from appliance.jobs.job import Inputs, Job
 from appliance.protocol.settings import Data
+from appliance.trainer_jobs.job import Inputs, Job
 
 
 class DraftJob(Job[Draft], frozen=True):

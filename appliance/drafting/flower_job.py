@@ -8,8 +8,6 @@ from typing import Any, ClassVar
 
 from appliance.common.toml_text import format_key, format_setting
 from appliance.config.config import Config
-from appliance.jobs.job import Caller, Code, Inputs, Job
-from appliance.jobs.site_python import study_python
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
@@ -18,6 +16,8 @@ from appliance.trainer.flower.plan import Recording
 from appliance.trainer.flower.recorder import record
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
+from appliance.trainer_jobs.job import Caller, Code, Inputs, Job
+from appliance.trainer_jobs.site_python import study_python
 
 _ACTIVITY = "running the ServerApp against synthetic replies"
 _RUNS = ("falling", "rising")

@@ -20,8 +20,8 @@ from appliance.drafting.private_study import PrivateDraft
 from appliance.drafting.site_differences import has_other_codes
 from appliance.drafting.study_text import comment
 from appliance.drafting.tabular_plan import TableChoices, TabularPlan, fit_columns, select_kinds
-from appliance.jobs.job import Caller
 from appliance.tables.value_matching import code_value, normalize_value
+from appliance.trainer_jobs.job import Caller
 
 _ASSUMED_ROWS = 1000
 """The size that the training settings suit if no site describes its own."""

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from appliance.common.small_counts import MIN_VALUE_ROWS
-from appliance.jobs.job import Ask
 from appliance.tables.identifiers import (
     count_persons,
     count_values,
@@ -17,6 +16,7 @@ from appliance.tables.identifiers import (
 )
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys, normalize_value
+from appliance.trainer_jobs.job import Ask
 
 _MAX_MISSING_SHARE = 0.05
 _MAX_PERSON_SHARE = 0.25

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from appliance.common.errors import OperatorError
 from appliance.common.shell import format_command
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.jobs.job import Ask
 from appliance.tables.name_patterns import name_words
 from appliance.tables.value_matching import CodeList, canonical_spelling, listed_keys, normalize_value, normalizer
+from appliance.trainer_jobs.job import Ask
 
 _FLAGS = r"0|-1|false|n|no|none|neg|negative|absent|nein|non", r"1|true|y|yes|pos|positive|present|ja|j|oui|si|sí"
 _NAMED_PAIRS = (

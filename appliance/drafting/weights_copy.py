@@ -10,11 +10,11 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.drafting.draft import PinnedFile
-from appliance.jobs.trainer_links import require_trusted_output
 from appliance.protocol.bundle import LISTING_FILE
 from appliance.study_setup.pinned_files import format_listing
 from appliance.system.files import state_errors
 from appliance.system.output_files import replacing
+from appliance.trainer_jobs.trainer_links import require_trusted_output
 
 _WRITE_PERMISSIONS = 0o222
 

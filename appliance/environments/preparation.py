@@ -16,9 +16,6 @@ from appliance.config.config import Config
 from appliance.config.prepared import INSTALLED_PREPARED_DIR, prepared_directory
 from appliance.environments.builder import EnvironmentBuilder
 from appliance.environments.pip_process import PackageSource
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.service_user import NODE_USER, TRAINER_USER, find_service_user
-from appliance.jobs.site_python import default_python, study_python
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.study_setup.prepared_environment import (
@@ -29,6 +26,9 @@ from appliance.study_setup.prepared_environment import (
 )
 from appliance.study_setup.prepared_weights import install_weights, remove_unused_weights
 from appliance.system.files import state_errors
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.service_user import NODE_USER, TRAINER_USER, find_service_user
+from appliance.trainer_jobs.site_python import default_python, study_python
 
 INSTALLER_USER = "p2pfl-installer"
 """The system user who runs pip on an installed node. It has neither keys nor data."""

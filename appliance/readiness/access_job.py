@@ -11,10 +11,10 @@ from typing import Any, ClassVar
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.jobs.job import Caller, Job
 from appliance.protocol.settings import Data
 from appliance.system.hidden_paths import advise_on_directory, advise_on_label
 from appliance.trainer.images.directory import has_image_suffix, list_images
+from appliance.trainer_jobs.job import Caller, Job
 
 _MAX_FILES = 1000
 """The number of files that are tried in one directory tree."""

@@ -14,7 +14,6 @@ from appliance.common.data_problems import DataError, ReadinessProblem
 from appliance.common.errors import ApplianceError, MissingPackageError, OperatorError, PrivacyError
 from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget_conflict
-from appliance.jobs.site_python import study_python
 from appliance.protocol.study import Study
 from appliance.readiness.analysis import dry_run_analysis
 from appliance.readiness.participation import ExclusionError
@@ -33,6 +32,7 @@ from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.package_versions import add_remedy, describe_differences
 from appliance.trainer.programs.probe import listing_packages
 from appliance.trainer.tabular.cohort_values import IdentifierError
+from appliance.trainer_jobs.site_python import study_python
 
 
 class Obstacle(NamedTuple):

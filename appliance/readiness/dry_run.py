@@ -11,8 +11,6 @@ from msgspec.structs import replace
 from appliance.common.errors import combine_errors
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
-from appliance.jobs.job import Caller, Code, Inputs, Job
-from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -26,6 +24,8 @@ from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import CodeMismatchError
 from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.programs.environment import find_task_dataset
+from appliance.trainer_jobs.job import Caller, Code, Inputs, Job
+from appliance.trainer_jobs.trainer_directory import trainer_dir
 
 
 class DryRunJob(Job[DryRun], frozen=True):

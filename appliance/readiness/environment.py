@@ -2,12 +2,12 @@
 
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
-from appliance.jobs.site_python import study_python, trainer_python
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.readiness.report import report_rows
 from appliance.study_setup.prepared_environment import outdated_warning
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.site_python import study_python, trainer_python
 
 
 def report_environment(config: Config, study: Study) -> list[str]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config
-from appliance.jobs.site_python import trainer_python
+from appliance.trainer_jobs.site_python import trainer_python
 
 
 def find_missing_paths(config: Config) -> Iterator[str]:

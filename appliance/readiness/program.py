@@ -23,10 +23,6 @@ from appliance.consent.privacy_limit import find_budget
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts
 from appliance.federation.secagg.encoding import incompressible_bytes
-from appliance.jobs.site_python import trainer_python
-from appliance.local.simulation.log import SimulatedLog
-from appliance.local.simulation.program_site import ProgramSite
-from appliance.local.simulation.site import SiteSetup, Submission, create_initial_model, train_until_stepped
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.metrics import LOSS, MetricSpec, find_reported_metric
@@ -38,6 +34,9 @@ from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.restart_trial import try_restart
 from appliance.readiness.run_warnings import slow_round_warning, unaccounted_warning
+from appliance.simulation.log import SimulatedLog
+from appliance.simulation.program_site import ProgramSite
+from appliance.simulation.site import SiteSetup, Submission, create_initial_model, train_until_stepped
 from appliance.study_setup.base_model import BaseModel
 from appliance.study_setup.prepared_weights import site_code_directory
 from appliance.system.log_levels import errors_only
@@ -47,6 +46,7 @@ from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.privacy.accounting import full_budget_sigma
 from appliance.trainer.programs import program
 from appliance.trainer.units.listing import MIN_UNITS, list_units
+from appliance.trainer_jobs.site_python import trainer_python
 
 _OWN_WEIGHTS = "this trial had no access to the study's initial model, and used the code's own weights instead"
 _UNCHANGED_WARNING = (

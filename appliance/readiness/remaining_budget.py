@@ -6,13 +6,13 @@ from pathlib import Path
 
 from appliance.common.errors import StateError
 from appliance.config.config import Config
-from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.study import Study
 from appliance.readiness.participation import describe_remainder
 from appliance.trainer.privacy.accounting import PrivacyPlan, full_budget_sigma
 from appliance.trainer.privacy.ledger import Ledger, copy_ledgers
 from appliance.trainer.privacy.ledger_entry import LedgerEntry
+from appliance.trainer_jobs.trainer_directory import trainer_dir
 
 _TOLERANCE = 0.01
 """The fraction of a study's budget that the estimate omits, so that a study that fits exactly gets no warning."""

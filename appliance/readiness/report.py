@@ -6,8 +6,8 @@ from msgspec import Struct
 
 from appliance.common.data_problems import DataProblem
 from appliance.common.ids import compute_digest
-from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.study import InitialModel
+from appliance.trainer_jobs.row_counts import wrap_warning
 
 
 class DryRun(Struct, frozen=True):

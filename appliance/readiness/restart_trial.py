@@ -7,8 +7,8 @@ from appliance.aggregation.model_description import read_layout_with_roles, role
 from appliance.aggregation.serialization import network_arrays, read_metadata, with_tensors
 from appliance.common.errors import NoStepError, OperatorError, PrivacyError
 from appliance.common.ids import compute_digest
-from appliance.local.simulation.program_site import ProgramSite, WorkCutShortError
 from appliance.protocol.model_metadata import FINAL_EVALUATION
+from appliance.simulation.program_site import ProgramSite, WorkCutShortError
 from appliance.site.work_orders import Assignment, WorkOrder
 
 TRIAL_S = 20.0

@@ -8,9 +8,6 @@ from msgspec import Struct
 
 from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget, find_budget_conflict
-from appliance.jobs.job import Caller, Job
-from appliance.jobs.site_python import default_python
-from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -25,6 +22,9 @@ from appliance.tables.table_usage import TableUsage
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.programs.environment import find_task_dataset
+from appliance.trainer_jobs.job import Caller, Job
+from appliance.trainer_jobs.site_python import default_python
+from appliance.trainer_jobs.trainer_directory import trainer_dir
 
 if TYPE_CHECKING:
     from appliance.readiness.assessment import Assessment

@@ -15,9 +15,6 @@ from msgspec.structs import replace
 from appliance.common.data_problems import ReadinessProblem
 from appliance.common.errors import OperatorError, StateError
 from appliance.config.config import Config, load
-from appliance.jobs.child_process import child_worker
-from appliance.jobs.job import Caller, Code, Job, SilentCaller
-from appliance.jobs.site_python import prepared_config, study_python
 from appliance.protocol.study import Study
 from appliance.readiness.assessment import Obstacle, assess_readiness
 from appliance.readiness.report import DryRun
@@ -33,6 +30,9 @@ from appliance.trainer.loading.bundle_folder import fetch_bundle
 from appliance.trainer.loading.task_errors import print_traceback
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
 from appliance.trainer.programs.environment import find_task_dataset
+from appliance.trainer_jobs.child_process import child_worker
+from appliance.trainer_jobs.job import Caller, Code, Job, SilentCaller
+from appliance.trainer_jobs.site_python import prepared_config, study_python
 
 _NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"
 _BUSY = "the dry run waits until the trainer is idle, within its training hours"

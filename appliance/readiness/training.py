@@ -11,15 +11,14 @@ from appliance.aggregation.column_counts import empty_column_report
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.wrapping import format_warning
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
-from appliance.jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
-from appliance.local.simulation.site import SiteSetup, create_initial_model
-from appliance.local.simulation.task_site import TaskSite
 from appliance.protocol.metric_noise import min_validation_rows
 from appliance.protocol.study import Study
 from appliance.readiness.participation import budget_warning, find_exclusion
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.request import Depth, ReadinessRequest
 from appliance.readiness.run_warnings import describe_removed
+from appliance.simulation.site import SiteSetup, create_initial_model
+from appliance.simulation.task_site import TaskSite
 from appliance.site.work_orders import origins_at
 from appliance.system.log_levels import errors_only
 from appliance.tables.report_lines import WarningLine
@@ -37,6 +36,7 @@ from appliance.trainer.process import study_session
 from appliance.trainer.process.study_session import load_site_task
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
+from appliance.trainer_jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
 
 
 def dry_run_training(request: ReadinessRequest, depth: Depth) -> DryRun:

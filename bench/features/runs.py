@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from bench import usage
 from bench.features.cases import Action, Call, Command, Program
 from bench.features.inputs import SITES

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from bench.links import forwarder
 
 MAX_SITES = 250

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
+from appliance.demo.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, Training
 from appliance.sdk.views.status import Status

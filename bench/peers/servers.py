@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from bench.peers import flower
 from bench.peers.environments import Environment
 from bench.peers.programs import Programs

@@ -11,9 +11,9 @@ import safetensors.torch
 import torch
 
 import bench.private_script
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.trainer.loading.task_code import code_digest
 from bench import isolation
 from bench.private_script.programs import digits_task

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from appliance.local.experiment.learning_rate import LEARNING_RATES
+from appliance.demo.experiment.learning_rate import LEARNING_RATES
 from bench.peers import flower, flower_legacy, servers
 from bench.public_tables import FURTHER, MAIN
 from bench.round_cost import SIZES_MB

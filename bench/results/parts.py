@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from appliance.local.experiment.learning_rate import LEARNING_RATES
+from appliance.demo.experiment.learning_rate import LEARNING_RATES
 from bench.round_cost import SIZES_MB
 
 Results = dict[str, list[float]]
@@ -247,9 +247,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "private_images": Benchmark(
         "python -m bench.label_skew frozen-federated-private --seeds 0", _mean_and_range, opt_in=True
     ),
-    "private_epoch": Benchmark(
-        "python -m bench.private_epoch --baseline 03327f4fa", _by_case_and_release, opt_in=True
-    ),
+    "private_epoch": Benchmark("python -m bench.private_epoch --baseline 03327f4fa", _by_case_and_release, opt_in=True),
     "verification": Benchmark("python -m bench.verification_cost", _by_case),
     "analysis_history": Benchmark("python -m bench.analysis_history", _by_case),
     "private_tables": Benchmark("python -m bench.private_tables DATA --runs 1", dict, opt_in=True),

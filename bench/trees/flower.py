@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from appliance.protocol.settings import Rounds
 from bench.peers.environments import Environment
 from bench.peers.flower import VERSION

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from bench.links.network import SiteNamespace
 from bench.peers import foreign
 from bench.peers.flower import CONNECTION, ENVIRONMENT, PYPROJECT, SUPERLINK_TIMEOUT_S

@@ -22,8 +22,8 @@ from sklearn.metrics import d2_log_loss_score, roc_auc_score
 from appliance.cli.main import main as cli
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.drafting.tabular_plan import TabularPlan
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.study_file import load_study, render_study
 from appliance.trainer.tabular.predict import predict
 from bench import public_tables

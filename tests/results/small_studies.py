@@ -22,9 +22,9 @@ from appliance.common.ids import compute_digest
 from appliance.config import template
 from appliance.config.config import load
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Consensus, Data
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import load_study, render_study
 from tests.end_to_end.flower.environments import OLDEST as FLOWER_PYTHON
@@ -218,7 +218,9 @@ def simulate(task, changes, sites=NODES):
         patch.setattr(SecureRandom, "_uniform", lambda _, count: 1 - noise.random(count))
         patch.setattr(SecureRandom, "integers", lambda _, count, bound: noise.integers(bound, size=count))
         patch.setattr(Simulation, "run", recording_run)
-        patch.setattr("appliance.jobs.runner.find_boundary", lambda *_: None)  # confinement needs another process
+        patch.setattr(
+            "appliance.trainer_jobs.runner.find_boundary", lambda *_: None
+        )  # confinement needs another process
         result = run("simulate", file, *sources, *options)
 
     if result.exit_code:

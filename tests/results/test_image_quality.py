@@ -7,9 +7,9 @@ import pytest
 
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
-from appliance.local.simulation import workers
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.simulation import workers
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.study_file import load_study
 from appliance.trainer.images.predict import predict_images
 from tests.unit.trainer.images.digit_images import write_digits, write_weights

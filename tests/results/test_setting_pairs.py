@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from appliance.local.cluster import LocalCluster
+from appliance.demo.cluster import LocalCluster
 from appliance.protocol.study_validation import find_study_error
 from p2pfl_node import Node
 from tests.results.small_studies import (

@@ -12,7 +12,6 @@ from sklearn.metrics import accuracy_score, recall_score
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.consent.variant_rules import compare_settings
-from appliance.jobs.model.export_formats import Export
 from appliance.node.summary.confusion import find_confusion
 from appliance.protocol.settings import Data
 from appliance.study_setup.study_file import load_study
@@ -23,6 +22,7 @@ from appliance.trainer.evaluation.evaluator import Evaluator
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.tabular.predict import _load_network, predict
 from appliance.trainer.tabular.task import tabular
+from appliance.trainer_jobs.model.export_formats import Export
 from tests.results.small_studies import CONFIG, _model_file, build_study, node_files, run, simulate_once, workspace
 from tests.unit.node.api.entries import entry
 

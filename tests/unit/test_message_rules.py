@@ -24,7 +24,7 @@ READS_LIBRARY_MESSAGES = {
     "trainer/datasets/sample_datasets.py": "PyTorch",
     "trainer/loading/task_errors.py": "a plug-in",
     "trainer/programs/failures.py": "NumPy",
-    "trainer/tensors/forward_pass.py": "PyTorch",
+    "tensors/forward_pass.py": "PyTorch",
     "trainer/training/training_loop.py": "PyTorch",
     "trainer/vision.py": "torchvision",
 }

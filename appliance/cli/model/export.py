@@ -28,14 +28,6 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.common.zero_copy import Buffer, read_chunks
 from appliance.config.config import load
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
-from appliance.jobs.model.export_formats import Export
-from appliance.jobs.model.export_job import Converted, ExportJob
-from appliance.jobs.model.own_model import ScriptModelJob, find_base
-from appliance.jobs.site_python import prepared_config
-from appliance.jobs.trainer_directory import can_read_trainer_dir
-from appliance.jobs.trainer_links import require_trusted_output
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.data import ROW_LIMIT_NOTE
@@ -43,6 +35,14 @@ from appliance.sdk.views.models import LineageEntry
 from appliance.system.files import state_errors, write_atomically
 from appliance.system.temp_files import SpoolFile
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
+from appliance.trainer_jobs.model.export_formats import Export
+from appliance.trainer_jobs.model.export_job import Converted, ExportJob
+from appliance.trainer_jobs.model.own_model import ScriptModelJob, find_base
+from appliance.trainer_jobs.site_python import prepared_config
+from appliance.trainer_jobs.trainer_directory import can_read_trainer_dir
+from appliance.trainer_jobs.trainer_links import require_trusted_output
 
 _WITHHELD_NOTE = "The metadata omits this version's metrics, as the report does: they could reveal a site's counts."
 _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personalized one, that needs sudo and --own."

@@ -29,9 +29,6 @@ from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.config.config import load
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.model.predict_job import Predictions, PredictJob
-from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
@@ -40,6 +37,9 @@ from appliance.sdk.views.models import LineageEntry
 from appliance.site.work_orders import origins_at
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.model.predict_job import Predictions, PredictJob
+from appliance.trainer_jobs.row_counts import wrap_warning
 
 _MIN_COVERAGE = 0.75
 _MAX_COVERAGE = 0.85

@@ -13,10 +13,10 @@ from appliance.cli.shared.options import config_argument
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.prompts import prompt_choice
 from appliance.common.wrapping import format_warning
-from appliance.jobs.job import Job, Result
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.runner import execute_job
-from appliance.jobs.terminal import AttendedCaller
+from appliance.trainer_jobs.job import Job, Result
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.runner import execute_job
+from appliance.trainer_jobs.terminal import AttendedCaller
 
 
 def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites: Sequence[LocalSite] = ()) -> Result:

@@ -14,8 +14,8 @@ from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
-from appliance.jobs.trainer_links import require_trusted_output
 from appliance.system.installation import install_advice
+from appliance.trainer_jobs.trainer_links import require_trusted_output
 
 JSON_FILE = "result.json"
 PRINTED_SUFFIX = ".printed.csv"

@@ -28,7 +28,6 @@ from appliance.consent.approvals import Approvals
 from appliance.drafting.amendment import CodeSource, with_code, with_sites
 from appliance.drafting.draft import Draft
 from appliance.drafting.script_choices import choose_arguments
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.amendment_rules import SUMMING_CANT_BE_AMENDED, find_unamendable_error, has_bundled_script
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Amends, Study
@@ -38,6 +37,7 @@ from appliance.sdk.review.changes import describe_changes, describe_effect
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.study_file import parse_valid_study, render_study
+from appliance.trainer_jobs.local_site import LocalSite
 
 _CODE_OPTIONS = ("bundle", "include", "excluded", "packages", "requirements", "python", "reset")
 _CHANGE_OPTIONS = ("words", "rounds", "added", "removed", *_CODE_OPTIONS)

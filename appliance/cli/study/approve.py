@@ -19,7 +19,6 @@ from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.approval_terms import MAX_NOTE_CHARS, MAX_VARIANTS, ApprovalTerms
 from appliance.protocol.study import Study
 from appliance.readiness.review_job import ReviewJob
@@ -29,6 +28,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.decisions import format_variants
 from appliance.sdk.readiness import await_readiness
 from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.trainer_jobs.local_site import LocalSite
 
 note_option = click.option(
     "--note",

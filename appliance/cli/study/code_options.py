@@ -24,9 +24,9 @@ from appliance.drafting.from_bundle import (
 from appliance.drafting.from_code import draft_from_task, draft_from_template
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_weights, with_base_model, with_weights
-from appliance.jobs.local_site import LocalSite
 from appliance.study_setup.study_file import parse_study
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.local_site import LocalSite
 
 _OPTIONS = (
     click.option(

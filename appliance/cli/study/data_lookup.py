@@ -13,8 +13,8 @@ from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
 from appliance.config.local_sites import read_local_sites
 from appliance.consent.privacy_limit import data_paths
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import Data
+from appliance.trainer_jobs.local_site import LocalSite
 
 
 def _choose_dataset(datasets: Mapping[str, Data], study: str) -> str:

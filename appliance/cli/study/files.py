@@ -20,10 +20,10 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
 from appliance.config.config import load
 from appliance.config.prepared import prepared_directory
-from appliance.jobs.local_site import LocalSite
+from appliance.trainer_jobs.local_site import LocalSite
 
 if TYPE_CHECKING:
-    from appliance.jobs.study_files_job import StoredItem, StudyFiles
+    from appliance.trainer_jobs.study_files_job import StoredItem, StudyFiles
 
 _MAX_NOTICE_ITEMS = 10
 
@@ -110,7 +110,7 @@ def _is_workspace_of(study: str, item: "StoredItem") -> bool:
 
 
 def _run(site: LocalSite, remove: tuple[str, ...] = ()) -> "StudyFiles":
-    from appliance.jobs.study_files_job import StudyFilesJob  # noqa: PLC0415 - imports the trainer (slow)
+    from appliance.trainer_jobs.study_files_job import StudyFilesJob  # noqa: PLC0415 - imports the trainer (slow)
 
     return run_job(StudyFilesJob(config=load(site.file), remove=remove), site)
 

@@ -29,8 +29,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.config.config import Config, load
 from appliance.drafting.from_code import TEMPLATES
-from appliance.jobs.local_site import LocalSite
 from appliance.readiness.start import StartCheck
+from appliance.trainer_jobs.local_site import LocalSite
 
 _EXAMPLES = {
     "Send your own training script to the sites": "p2pfl-node study new first train.py --rounds 10 -- --lr 0.1",

@@ -31,9 +31,9 @@ from appliance.drafting.script_choices import (
 from appliance.drafting.site_choice import choose_sites
 from appliance.drafting.study_text import Target
 from appliance.drafting.threshold_choice import choose_threshold
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import DIRECTORY_DATASET, MIN_UPDATES, Data
 from appliance.readiness.start import StartCheck
+from appliance.trainer_jobs.local_site import LocalSite
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,8 +22,6 @@ from appliance.drafting.earlier_splits import report_other_split
 from appliance.drafting.from_bundle import write_copy
 from appliance.drafting.weights import find_omitted
 from appliance.drafting.weights_copy import install_weights, require_replaceable, write_files_directory
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.trainer_links import require_trusted_output
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.readiness.start import StartCheck
@@ -33,6 +31,8 @@ from appliance.study_setup.pinned_files import find_files_directory
 from appliance.study_setup.study_file import parse_valid_study
 from appliance.task_types.registry import task_type
 from appliance.task_types.script import Script
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.trainer_links import require_trusted_output
 
 _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12

@@ -34,9 +34,6 @@ from appliance.environments.preparation import (
     remove_unused,
     require_may_prepare,
 )
-from appliance.jobs.consent import ConsentError
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.site_python import prepared_config
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.requirements import study_requirements
 from appliance.protocol.study import Study
@@ -51,6 +48,9 @@ from appliance.study_setup.prepared_environment import InstalledPackage
 from appliance.study_setup.prepared_weights import weights_directory
 from appliance.study_setup.study_file import load_study, read_initial_model
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.consent import ConsentError
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.site_python import prepared_config
 
 _SEVERAL_INDEXES = (
     "pip's configuration has extra-index-url, so a package may come from any of its indexes. To use only one, "

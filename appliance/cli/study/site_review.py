@@ -10,8 +10,6 @@ from appliance.config.config import Config
 from appliance.config.reload import data_digest
 from appliance.consent.approvals import Approvals
 from appliance.consent.privacy_limit import config_for_study, describe_exemption, find_budget
-from appliance.jobs.local_site import LocalSite
-from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.readiness.request import StudyStart
@@ -22,6 +20,8 @@ from appliance.sdk.review.sums import describe_changed_data
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
+from appliance.trainer_jobs.local_site import LocalSite
+from appliance.trainer_jobs.trainer_directory import can_read_trainer_dir
 
 _NOT_INCLUDED = "does not apply: the study does not include this site"
 

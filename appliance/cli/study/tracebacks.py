@@ -15,10 +15,10 @@ from appliance.common.ids import Digest, NodeName, compute_digest
 from appliance.common.text_sanitizing import escape_lines
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.failure_reports import PRIVATE_REFUSAL, FailedRevision, ReleasedTraceback
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
+from appliance.trainer_jobs.local_site import LocalSite
 
 _ID_DIGITS = 16
 _REMINDER = "A traceback can quote this site's rows, and its paths."
@@ -113,8 +113,8 @@ def _release(
 
 def _read_own(site: LocalSite, config: Config, details: StudyDetails, *, is_shown: bool) -> ReleasedTraceback | None:
     """Return this site's traceback as it would be released; None if there is none."""
-    from appliance.jobs.traceback_job import TracebackJob  # noqa: PLC0415 - imports the trainer (slow)
     from appliance.trainer.loading.stored_traceback import printable_traceback  # noqa: PLC0415
+    from appliance.trainer_jobs.traceback_job import TracebackJob  # noqa: PLC0415 - imports the trainer (slow)
 
     revisions = _find_revisions(details, config.node)
     job = TracebackJob(

@@ -5,8 +5,8 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from appliance.consent.publications import ColumnChoices, DescriptionDraft
-from appliance.jobs.job import Caller, Inputs, Job
 from appliance.protocol.settings import Data
+from appliance.trainer_jobs.job import Caller, Inputs, Job
 
 
 class ColumnDescription(Struct, frozen=True):

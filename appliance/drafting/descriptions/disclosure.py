@@ -25,7 +25,6 @@ from appliance.drafting.columns import (
 from appliance.drafting.descriptions.header import require_header
 from appliance.drafting.descriptions.persons import Persons, find_persons
 from appliance.drafting.person_choice import choose_person
-from appliance.jobs.job import Ask
 from appliance.protocol.data_descriptions import (
     MAX_DESCRIBED_COLUMNS,
     MAX_NAME_CHARS,
@@ -39,6 +38,7 @@ from appliance.tables.identifiers import count_persons, declared_id, find_identi
 from appliance.tables.name_patterns import name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
+from appliance.trainer_jobs.job import Ask
 
 _TYPES: dict[Kind, ColumnType] = {
     Kind.NUMBER: "number",

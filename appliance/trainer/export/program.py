@@ -12,12 +12,12 @@ from torch.fx import GraphModule
 from torch.utils.data import DataLoader
 
 from appliance.common.errors import OperatorError
+from appliance.tensors.forward_pass import run_network
 from appliance.tensors.nested_tensors import Nested, map_tensors, tensors_in
 from appliance.trainer.datasets.sample_count import count_samples
 from appliance.trainer.datasets.sample_datasets import UnevenSamplesError, split_indices
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel, load_local_network
 from appliance.trainer.task import Samples, Stored, Task
-from appliance.trainer.tensors.forward_pass import run_network
 from appliance.trainer.training.local_layer_state import LocalLayerState
 from appliance.trainer.training.local_layer_store import LocalLayerStore
 from appliance.trainer.training.shared_tensors import Network

@@ -20,13 +20,13 @@ from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.settings import Machine
 from appliance.protocol.study import Study
 from appliance.tables.report_lines import warning_line
+from appliance.tensors.forward_pass import run_network
 from appliance.trainer.datasets.sample_datasets import split_indices
 from appliance.trainer.evaluation.evaluator import HeartbeatCallback
 from appliance.trainer.images.dataset import LabelledImage
 from appliance.trainer.images.directory import format_examples
 from appliance.trainer.images.task import ImageClassification
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.forward_pass import run_network
 from appliance.trainer.trainer import ProgressCallback, Trainer, TrainingResult
 
 _Batches = Iterator[tuple[Floats, Sequence[LabelledImage]]]

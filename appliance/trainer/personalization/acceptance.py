@@ -4,8 +4,8 @@ from torch import Tensor
 
 from appliance.protocol.metrics import LOSS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
+from appliance.tensors.classification import predict_classes
 from appliance.trainer.personalization.study_loss import StudyLoss
-from appliance.trainer.tensors.classification import predict_classes
 from appliance.trainer.trainer import Trainer
 
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from appliance.common.ids import compute_digest
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.model_metadata import Gain, Metrics
+from appliance.tensors.forward_pass import run_network
 from appliance.tensors.nested_tensors import is_stacked, repeat_twice, to_device
 from appliance.tensors.seeding import seed_each
 from appliance.trainer.datasets.sample_datasets import Batch, split_indices
@@ -24,7 +25,6 @@ from appliance.trainer.personalization.ensemble_weights import (
 from appliance.trainer.personalization.store import EnsembleWeights
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.forward_pass import run_network
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.training_loop import flush_denormals
 

@@ -26,6 +26,7 @@ from appliance.tables.table_file import TableFile
 from appliance.tables.table_writer import align_with_file, write_table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
 from appliance.task_types.tabular_options import Options, parse_options
+from appliance.tensors.classification import PROBABILITY_DECIMALS, predict_classes
 from appliance.trainer.evaluation.unseen_samples import FindTrained, find_unseen, leave_out_trained
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
@@ -35,7 +36,6 @@ from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, r
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
 from appliance.trainer.tabular.task import build_network
-from appliance.trainer.tensors.classification import PROBABILITY_DECIMALS, predict_classes
 from appliance.trainer.trees.model import load_model
 
 _MAX_BATCH_ROWS = 10_000

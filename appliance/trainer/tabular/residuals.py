@@ -6,9 +6,9 @@ from numpy.typing import NDArray
 
 from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.protocol.model_metadata import MAX_RESIDUAL_BINS, ResidualBin
+from appliance.tensors.forward_pass import run_network
 from appliance.tensors.nested_tensors import to_device
 from appliance.trainer.evaluation.evaluator import HeartbeatCallback
-from appliance.trainer.tensors.forward_pass import run_network
 from appliance.trainer.trainer import Trainer
 
 

@@ -24,6 +24,13 @@ from appliance.common.errors import OperatorError
 from appliance.dp_sgd.slots import OUT_OF_MEMORY
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.tensors.backward_pass import compute_gradients
+from appliance.tensors.classification import (
+    binary_labels,
+    class_indices,
+    main_output,
+    require_logits,
+)
+from appliance.tensors.forward_pass import ignores_all_targets, run_network
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import (
     CPU,
@@ -36,13 +43,6 @@ from appliance.tensors.nested_tensors import (
 )
 from appliance.trainer.datasets.sample_datasets import Batch, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.classification import (
-    binary_labels,
-    class_indices,
-    main_output,
-    require_logits,
-)
-from appliance.trainer.tensors.forward_pass import ignores_all_targets, run_network
 from appliance.trainer.training.device import on_cpu
 from appliance.trainer.training.sample_isolation import snapshot_network
 from appliance.trainer.training.shared_tensors import Network

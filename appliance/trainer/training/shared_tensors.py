@@ -22,12 +22,12 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
+from appliance.tensors.forward_pass import run_network
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import CPU, map_tensors, to_device
 from appliance.tensors.seeding import seed_all, seeded
 from appliance.trainer.datasets.plain_datasets import has_own_sample_format
 from appliance.trainer.task import Task
-from appliance.trainer.tensors.forward_pass import run_network
 from appliance.trainer.training.local_layers import find_local_tensors
 from appliance.trainer.training.sample_isolation import snapshot_network
 

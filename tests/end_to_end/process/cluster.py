@@ -17,7 +17,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.config import template
 from appliance.config.config import load
-from appliance.local import cluster as local
+from appliance.demo import cluster as local
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Consensus, Delivery, Envelopes, ExchangeName, Privacy, Rounds
 from appliance.sdk.client import NodeApi

@@ -6,8 +6,8 @@ from unittest import mock
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.local.simulation import simulation
-from appliance.local.simulation.log import SimulatedLog
+from appliance.simulation import simulation
+from appliance.simulation.log import SimulatedLog
 
 
 def run(cluster, *arguments) -> str:
@@ -32,7 +32,9 @@ def assert_simulation_equals_cluster(cluster, name) -> str:
         return logs[-1]
 
     with (
-        mock.patch("appliance.jobs.runner.find_boundary", return_value=None),  # confinement needs another process
+        mock.patch(
+            "appliance.trainer_jobs.runner.find_boundary", return_value=None
+        ),  # confinement needs another process
         mock.patch.object(simulation, "SimulatedLog", create_log),
     ):
         output = run(cluster, "simulate", cluster.work_dir / f"{name}.toml", *config_options(cluster))

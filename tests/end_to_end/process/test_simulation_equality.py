@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from appliance.analysis.result import decode_tables
 from appliance.analysis.run import run_locally
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.jobs.simulation import analysis_job
-from appliance.local.simulation import workers
 from appliance.protocol.settings import Data
 from appliance.protocol.transcript import Transcript
+from appliance.simulation import workers
+from appliance.simulation.jobs import analysis_job
 from appliance.study_setup.study_file import render_study, study_from_mapping
 from appliance.trainer.loading.task_code import code_digest
 from tests.end_to_end.process.bundle_cluster import BundleCluster

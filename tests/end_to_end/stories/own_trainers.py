@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from appliance.local.cluster import NodeProcess
+from appliance.demo.cluster import NodeProcess
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.site.client import SOCKET

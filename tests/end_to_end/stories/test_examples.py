@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from appliance.local.cluster_checks import wait_until
+from appliance.demo.cluster_checks import wait_until
 from appliance.sdk.views.status import Status
 from p2pfl_node import Node
 from tests.end_to_end.process.cluster import cli

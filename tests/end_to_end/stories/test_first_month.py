@@ -16,10 +16,10 @@ import numpy as np
 import pytest
 
 from appliance.config.config import load
+from appliance.demo.cluster import LocalCluster, cli_command
+from appliance.demo.cluster_checks import agreed_leader, wait_until
+from appliance.demo.survival.patients import generate_patients, write_patients
 from appliance.evidence import check
-from appliance.local.cluster import LocalCluster, cli_command
-from appliance.local.cluster_checks import agreed_leader, wait_until
-from appliance.local.demo.survival.patients import generate_patients, write_patients
 from appliance.sdk.client import NodeApi
 from p2pfl_node import Node, OperatorError
 from tests.end_to_end.stories.consortium_helpers import _fingerprint

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from appliance.local.demo.fraud import payments, scenario
+from appliance.demo.fraud import payments, scenario
 
 
 @pytest.mark.release

@@ -9,8 +9,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from appliance.local.cluster import LocalCluster
-from appliance.local.cluster_checks import agreed_leader, wait_until
+from appliance.demo.cluster import LocalCluster
+from appliance.demo.cluster_checks import agreed_leader, wait_until
 from appliance.trainer.privacy.accounting import compute_epsilon
 from appliance.trainer.privacy.ledger_entry import read_entries
 from p2pfl_node import read_features

@@ -11,8 +11,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from appliance.local.cluster import LocalCluster
-from appliance.local.cluster_checks import agreed_leader, wait_until
+from appliance.demo.cluster import LocalCluster
+from appliance.demo.cluster_checks import agreed_leader, wait_until
 from appliance.sdk.client import NodeApi
 from p2pfl_node import Node, read_features
 from tests.end_to_end.stories.trees_helpers import ROOT, run

@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from appliance.local.cluster import cli_command
+from appliance.demo.cluster import cli_command
 
 ROOT = Path(__file__).parents[3]
 

@@ -79,7 +79,7 @@ for work in Site().work(initial={"w": np.zeros(2, np.float32)}):
 """
 CHOOSES_FILES = """
 import sys
-if formats := sys.modules.get("appliance.jobs.model.export_formats"):
+if formats := sys.modules.get("appliance.trainer_jobs.model.export_formats"):
     import appliance.trainer.export.adapter as adapter
     adapter.export_adapter = lambda *_: ({}, b"")
     formats.adapter_files = lambda *_: {"/root/planted": b""}

@@ -7,9 +7,9 @@ import pytest
 from appliance.aggregation.share_comparison import compare_values
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.analysis import statistics
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.trainer.process.analysis_loader import load_rows
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.data_checks_helpers import warnings

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.local.cluster_checks import is_retraining
+from appliance.demo.cluster_checks import is_retraining
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study

@@ -16,11 +16,11 @@ from appliance.common.errors import RemoteError
 from appliance.common.ids import compute_digest
 from appliance.federation.sealed.compression import encode, parse_encoded
 from appliance.federation.secagg.encoding import LocalResult
-from appliance.local.simulation.log import SimulatedLog
-from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.protocol.settings import Aggregation, Privacy
 from appliance.protocol.strategies import SERVER_OPTIMIZERS, STRATEGIES
 from appliance.protocol.study import InitialModel, Study
+from appliance.simulation.log import SimulatedLog
+from appliance.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.site.program_model import ProgramModel
 
 PYTORCH = ("fc.weight", "fc.bias", "bn.running_var", "bn.num_batches_tracked")

@@ -11,10 +11,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.round_plan import RoundPlan
-from appliance.local.simulation.sealed_round import SealedRound
-from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.protocol.settings import Aggregation, Delivery, Privacy
 from appliance.protocol.study import InitialModel, Study
+from appliance.simulation.sealed_round import SealedRound
+from appliance.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.site.program_model import ProgramModel
 
 SAMPLES = (101, 37, 503, 211, 59, 307, 83)

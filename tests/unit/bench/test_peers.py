@@ -5,7 +5,7 @@ from typing import cast
 
 import pytest
 
-from appliance.local.cluster import LocalCluster
+from appliance.demo.cluster import LocalCluster
 from appliance.sdk.views.models import LineageEntry
 from bench.peers.figures import summarize
 from bench.peers.measure import RunResult, wait_until_evaluated

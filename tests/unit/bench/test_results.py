@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from appliance.local.experiment import failover, learning_rate, report, table_one
-from appliance.local.experiment.result import Result
+from appliance.demo.experiment import failover, learning_rate, report, table_one
+from appliance.demo.experiment.result import Result
 from bench import scaling
 from bench.peers.measure import Recovery
 from bench.peers.table import FrameworkResults, as_json
@@ -20,8 +20,8 @@ from bench.results.parts import BENCHMARKS
 from bench.results.store import Measurement, Values
 from bench.wan import cases, measure
 from tests.unit.bench.figures_helpers import run
-from tests.unit.local.experiment.sweeps_helpers import KILLS, _trial
-from tests.unit.local.experiment.table_one_helpers import GOOD
+from tests.unit.demo.experiment.sweeps_helpers import KILLS, _trial
+from tests.unit.demo.experiment.table_one_helpers import GOOD
 
 
 @pytest.mark.parametrize("page", pages.find_pages(), ids=lambda page: page.name)

@@ -38,7 +38,7 @@ def test_run_all_starts_trainer_unless_disabled(
         started.append(command[command.index("appliance.cli.main") + 1])
         return ExitedProcess()
 
-    monkeypatch.setattr("appliance.local.cluster.subprocess.Popen", start)
+    monkeypatch.setattr("appliance.demo.cluster.subprocess.Popen", start)
     result = CliRunner().invoke(main, ["run", "--all", str(tmp_path / "c"), *options])
     assert (result.exit_code, result.output) == (0, "")
     assert started == ["run", "run"] + ["trainer"] * trainers

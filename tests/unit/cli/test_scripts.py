@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from appliance.cli import simulate
 from appliance.cli.main import main
+from appliance.cli.simulate import command as simulate
 from appliance.config.config import load
 from appliance.protocol.settings import Data
 from appliance.study_setup.bundle_files import read_study_bundle

@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 
 from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.cli.main import main
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Aggregation, Data, Privacy, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 
 pytestmark = pytest.mark.slow
 
@@ -125,7 +125,7 @@ def test_simulate_reports_benefit_of_federation_per_site_only_with_alone(banks: 
 def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: Path) -> None:
     text = 'name = "a"\n[task]\nname = "cnn"\n[privacy]\nexchange = "sum"\nsite_metrics = "shared"'
     words = ["--sites", "3", "--rounds", "1", "--strategy", "mean", "--strategy", "median"]
-    with mock.patch("appliance.local.simulation.leader.limited_sites", return_value=["site1"]):
+    with mock.patch("appliance.simulation.leader.limited_sites", return_value=["site1"]):
         result = _run(tmp_path, text, *words)
     assert result.exit_code == 0, result.output
     assert [line.partition(":")[0] for line in result.stdout.splitlines() if "site1" in line] == ["mean"]

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.local.simulation.site_group import FORK_SERVERS
+from appliance.simulation.site_group import FORK_SERVERS
 from appliance.trainer.programs import fork_client
 from appliance.trainer.programs.descendants import find_descendants
 from appliance.trainer.programs.environment import link_packages

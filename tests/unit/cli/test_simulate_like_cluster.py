@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.config.config import load
 from appliance.consent.code_origins import CodeOrigin, write_origins
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.study_file import load_study
 from appliance.trainer.loading.task_code import code_digest
 

@@ -9,16 +9,17 @@ import pytest
 from click.testing import CliRunner
 from safetensors.numpy import load_file
 
-from appliance.cli import simulation_comparison, simulation_directory
 from appliance.cli.main import main
+from appliance.cli.simulate import comparison as simulation_comparison
+from appliance.cli.simulate import directory as simulation_directory
 from appliance.common.errors import OperatorError
-from appliance.jobs import runner
-from appliance.jobs.child_process import child_worker
-from appliance.jobs.simulation.comparison import choose_tested_metric, compare_models
-from appliance.jobs.simulation.kept_results import directory_names
-from appliance.local.simulation.site_result import SiteResult
 from appliance.protocol.metrics import ACCURACY, AUROC, LOSS
 from appliance.protocol.model_metadata import Metrics
+from appliance.simulation.jobs.comparison import choose_tested_metric, compare_models
+from appliance.simulation.jobs.kept_results import directory_names
+from appliance.simulation.site_result import SiteResult
+from appliance.trainer_jobs import runner
+from appliance.trainer_jobs.child_process import child_worker
 
 SCRIPT = """\
 import os, pathlib

@@ -12,13 +12,13 @@ from appliance.cli.main import main
 from appliance.cli.study import control
 from appliance.common.errors import DiskFullError, OperatorError
 from appliance.common.problems.cluster import LOW_DISK
-from appliance.jobs import study_files_job
 from appliance.node.status.problem_views import report
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, ScratchDirectory
 from appliance.trainer.loading.workspace import kept_state_path, workspace_path
+from appliance.trainer_jobs import study_files_job
 
 BUNDLE = Bundle({"train.py": ""})
 STUDY = Study("loans", task=TaskSettings("script", options={"script": "train.py"}, bundle=BUNDLE.digest))

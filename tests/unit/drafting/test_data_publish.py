@@ -15,12 +15,12 @@ from appliance.config import template
 from appliance.config.config import load
 from appliance.consent.publications import Publications
 from appliance.drafting.descriptions.disclosure import round_rows
-from appliance.jobs import runner
-from appliance.jobs.child_process import child_worker
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.data_descriptions import DataDescription, DescribedColumn
 from appliance.protocol.settings import Data
 from appliance.sdk.views.datasets import SiteDatasets, description_rows
+from appliance.trainer_jobs import runner
+from appliance.trainer_jobs.child_process import child_worker
 from tests.ports import free_ports
 from tests.unit.node.api.fake import FakeNode, served
 

@@ -17,11 +17,11 @@ from appliance.common.ids import short_digest
 from appliance.config.config import load
 from appliance.drafting.imported_modules import OWN_PACKAGES, find_imports
 from appliance.drafting.requirements_file import read_named_packages
-from appliance.jobs.local_site import LocalSite
 from appliance.protocol.requirements import normalize_name
 from appliance.readiness.assessment import assess_readiness
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.study_setup.study_file import load_study
+from appliance.trainer_jobs.local_site import LocalSite
 from tests.unit.drafting.new_weights_helpers import CONFIG, make_cluster, new, run, write
 from tests.unit.environments.wheels import write_wheel
 

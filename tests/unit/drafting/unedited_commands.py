@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from appliance.cli.main import main as cli
 from appliance.cli.study import new_drafter
 from appliance.consent.publications import Publications
-from appliance.local.simulation.simulation import Simulation
 from appliance.sdk.views.datasets import SiteDatasets
+from appliance.simulation.simulation import Simulation
 from appliance.trainer.tabular.predict import predict
 
 CONFIGS = [f"sites/node{site}/node.toml" for site in range(3)]

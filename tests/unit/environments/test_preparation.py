@@ -26,11 +26,11 @@ from appliance.environments.pinned_pip import PIP_VERSION
 from appliance.environments.pip_process import PackageSource
 from appliance.environments.pip_settings import index_variables
 from appliance.environments.preparation import prepare_study, remove_environment, remove_unused
-from appliance.jobs.site_python import prepared_config
 from appliance.protocol.settings import Cluster, Data, Identity, TaskSettings
 from appliance.protocol.study import Study
 from appliance.study_setup.prepared_environment import outdated_warning
 from appliance.study_setup.prepared_weights import weights_directory
+from appliance.trainer_jobs.site_python import prepared_config
 from tests.unit.environments.wheels import write_wheel
 
 pytestmark = pytest.mark.slow

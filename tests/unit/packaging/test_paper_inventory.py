@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from appliance.cli import demo
 from appliance.config.config import load
-from appliance.local.cluster import LocalCluster
+from appliance.demo.cluster import LocalCluster
 from appliance.protocol.settings import Data
 from appliance.study_setup.study_file import load_study
 

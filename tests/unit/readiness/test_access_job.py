@@ -5,9 +5,9 @@ import os
 
 import pytest
 
-from appliance.jobs.job import SilentCaller
 from appliance.protocol.settings import Data
 from appliance.readiness.access_job import AccessJob
+from appliance.trainer_jobs.job import SilentCaller
 
 FILES = ("table.csv", "images/cat/1.png", "images/dog/1.png", "images/dog/notes.txt", "files/a/1.bin", "files/b/2.bin")
 FILES += tuple(

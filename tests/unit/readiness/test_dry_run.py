@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from appliance.config import template
 from appliance.config.config import load
-from appliance.jobs import site_python
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.site.client import INSTALLED_STATE_DIR
+from appliance.trainer_jobs import site_python
 from tests.unit.cli.check.command_helpers import STUDY, check, config  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from joblib import parallel_config
 
 from appliance.cli.main import main
-from appliance.local.cluster import cli_command
+from appliance.demo.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from appliance.jobs.model.adapter_files import adapter_files, program_adapter
 from appliance.site.pytorch.script_module import ScriptModule
+from appliance.trainer_jobs.model.adapter_files import adapter_files, program_adapter
 from p2pfl_node import declare_operators, federate
 from tests.unit.site.one_site_study import OneSiteStudy
 

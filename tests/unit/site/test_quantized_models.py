@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
-from appliance.jobs.model.adapter_files import adapter_files, program_adapter
 from appliance.site.program_model import ProgramModel
 from appliance.site.pytorch.script_module import UNSHARED_STATE, ScriptModule
 from appliance.site.pytorch.state_checks import StateChecks
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
+from appliance.trainer_jobs.model.adapter_files import adapter_files, program_adapter
 from p2pfl_node import declare_operators, federate_trainer
 from tests.unit.site.one_site_study import OneSiteStudy
 

@@ -11,7 +11,7 @@ from torch.nn.utils import parametrizations, prune
 
 from appliance.aggregation.script_metadata import ScriptMetadata
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.jobs.simulation.kept_results import _state_dict as export
+from appliance.simulation.jobs.kept_results import _state_dict as export
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.pytorch.averaged_masks import AVERAGED_MASK
 from appliance.site.pytorch.script_module import LAZY_LAYER, UNSHARED_STATE

@@ -7,10 +7,10 @@ from safetensors.numpy import load
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config import config
-from appliance.local.simulation.program_site import ProgramSite
-from appliance.local.simulation.site import Submission
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.readiness.program import dry_run_program
+from appliance.simulation.program_site import ProgramSite
+from appliance.simulation.site import Submission
 from appliance.site.payloads import decode_weights
 from appliance.site.program_model import ProgramModel
 from appliance.site.work_orders import WorkResult

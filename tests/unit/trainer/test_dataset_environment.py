@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.config.dataset_environment import find_environment_errors
 from appliance.consent.privacy_limit import find_budget
-from appliance.jobs.transient_unit import format_environment
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
@@ -25,6 +24,7 @@ from appliance.trainer.programs.environment import dataset_variables, inherited_
 from appliance.trainer.programs.links import create_links
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
+from appliance.trainer_jobs.transient_unit import format_environment
 from tests.end_to_end.process.dataset_environment_helpers import create_python
 
 REPORTS = """\

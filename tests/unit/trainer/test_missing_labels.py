@@ -8,7 +8,7 @@ from sklearn.metrics import f1_score, roc_auc_score
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.site_reports import build_report
 from appliance.protocol.model_metadata import Norms
-from appliance.trainer.tensors.classification import binary_cross_entropy
+from appliance.tensors.classification import binary_cross_entropy
 
 
 def sample(marker):

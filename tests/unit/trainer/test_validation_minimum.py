@@ -11,7 +11,6 @@ from appliance.aggregation.site_reports import build_report
 from appliance.common.errors import OperatorError
 from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.federation.rounds.automatic_requests import AutoApprover
-from appliance.jobs.row_counts import no_metrics_warning
 from appliance.node.study_start import _load_first_study
 from appliance.protocol.model_metadata import Norms
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
@@ -21,6 +20,7 @@ from appliance.sdk.review.builder import build_review
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.process.shared_status import SharedStatus
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer_jobs.row_counts import no_metrics_warning
 from bench.intervals import count, draw
 from tests.unit.federation.rounds.entries import Log
 from tests.unit.federation.secagg.plain_sum import PlainSum

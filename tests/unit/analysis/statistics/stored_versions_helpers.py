@@ -1,7 +1,7 @@
 """What ``test_stored_versions.py`` shares with other tests."""
 
-from appliance.jobs.recompute_job import RecomputeJob
 from appliance.protocol.settings import TaskSettings
+from appliance.trainer_jobs.recompute_job import RecomputeJob
 from tests.unit.analysis.statistics.sites import DECLARED
 
 

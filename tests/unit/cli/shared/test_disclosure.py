@@ -4,11 +4,11 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.jobs.row_counts import no_metrics_warning, rounding_report
 from appliance.protocol.settings import Aggregation, Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.sdk.review.risks import privacy_risks, result_risks
 from appliance.sdk.review.shared_data import shared_data
+from appliance.trainer_jobs.row_counts import no_metrics_warning, rounding_report
 from tests.unit.node.api.entries import details
 
 ROUNDED, SHARED = Privacy("sum"), Privacy("sum", site_metrics="shared")

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from appliance.cli.study import tracebacks
 from appliance.config.config import load
-from appliance.jobs.trainer_directory import trainer_dir
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.failure_reports import MAX_TRACEBACK_CHARS
 from appliance.protocol.settings import Privacy, TaskSettings
@@ -19,6 +18,7 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.loading.stored_traceback import LATEST_FILE, store_traceback
 from appliance.trainer.loading.workspace import workspace_path
+from appliance.trainer_jobs.trainer_directory import trainer_dir
 
 STUDY = Study(name="scans", task=TaskSettings(name="script", bundle="sha256:" + "1" * 64))
 STARTED_AT = 1.8e9

@@ -20,7 +20,7 @@ from appliance.cli.main import main
 from appliance.cli.shared import progress
 from appliance.cli.study import wait as study_wait
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.local.cluster import cli_command
+from appliance.demo.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.status.data_warnings import (
     column_warnings,

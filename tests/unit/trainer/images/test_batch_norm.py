@@ -14,9 +14,9 @@ from torch import nn
 from appliance.common.errors import OperatorError
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Machine, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.key_notices import find_key_notices
 from appliance.study_setup.study_file import load_study
 from appliance.task_types.image_options import ImageOptions, has_batch_norm

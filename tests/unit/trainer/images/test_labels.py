@@ -17,9 +17,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import start_id
 from appliance.config.config import load
 from appliance.consent.privacy_limit import find_budget
-from appliance.jobs.job import Inputs
-from appliance.local.simulation.workers import stop_workers
 from appliance.protocol.settings import Data, Machine
+from appliance.simulation.workers import stop_workers
 from appliance.site.work_orders import WorkOrder
 from appliance.study_setup.study_file import load_study
 from appliance.tables.read_mode import ReadMode
@@ -28,6 +27,7 @@ from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.images.dataset import load_datasets, read_images
 from appliance.trainer.images.predict import predict_images
 from appliance.trainer.process.study_session import create_trainer
+from appliance.trainer_jobs.job import Inputs
 from tests.unit.trainer.images.labels_helpers import (
     NEW,
     ROOT,

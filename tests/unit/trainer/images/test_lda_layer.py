@@ -18,13 +18,13 @@ from appliance.common.errors import OperatorError
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
 from appliance.federation.rounds.rollbacks import requested_target
-from appliance.local.simulation import workers
-from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.local.simulation.simulation import Simulation
 from appliance.node.status.study_findings import study_findings
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study_validation import stored_study_error
 from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.simulation import workers
+from appliance.simulation.secure_sum import SiteBehavior
+from appliance.simulation.simulation import Simulation
 from appliance.study_setup.study_file import load_study
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.images.lda_trainer import LdaTrainer

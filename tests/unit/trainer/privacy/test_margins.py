@@ -9,11 +9,11 @@ from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.federation.studies.site_outliers import find_outliers
 from appliance.federation.studies.snapshot import StudySnapshot
-from appliance.local.simulation.log import SimulatedLog
 from appliance.protocol.metric_noise import SIZES_FRACTION, metric_noise, with_margins
 from appliance.protocol.model_metadata import Metrics, SiteReport
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import InitialModel, Study
+from appliance.simulation.log import SimulatedLog
 from appliance.trainer.privacy.accounting import PrivacyPlan, full_budget_sigma
 from appliance.trainer.privacy.noisy_statistics import privatize_counts
 

@@ -22,11 +22,11 @@ from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.drafting.from_table import draft_from_table
 from appliance.drafting.study_text import Target
 from appliance.drafting.tabular_plan import TableChoices
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.metric_noise import LOSS_BOUND
 from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.readiness.training import _describe_unit
+from appliance.simulation.simulation import Simulation
 from appliance.site.work_orders import WorkOrder
 from appliance.study_setup.study_file import parse_valid_study
 from appliance.task_types.tabular_options import parse_options

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.jobs.model import own_model as export
 from appliance.protocol.study import Study, TaskSettings
 from appliance.site.own_model import pending_path
 from appliance.site.work_orders import SiteInfo
@@ -16,6 +15,7 @@ from appliance.trainer.loading.workspace import kept_state_path
 from appliance.trainer.process import personal_process
 from appliance.trainer.programs.own_model import NOT_APPROVED, STATE_LOST, OwnModel
 from appliance.trainer.programs.study_state import LocalStudyState
+from appliance.trainer_jobs.model import own_model as export
 
 STUDY = Study(name="s", task=TaskSettings("script"))
 

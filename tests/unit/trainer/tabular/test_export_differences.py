@@ -11,9 +11,9 @@ import torch
 from appliance.aggregation.column_statistics import read_statistics
 from appliance.aggregation.trees.forest import Forest
 from appliance.aggregation.trees.growth import base_logits
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.trainer.export.program import export_program
 from appliance.trainer.export.synthetic_task import create_synthetic_task
 

@@ -12,9 +12,9 @@ import torch
 
 from appliance.aggregation.column_statistics import with_statistics
 from appliance.common.errors import OperatorError
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Aggregation, Data, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.simulation.simulation import Simulation
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.export.program import export_program
 from appliance.trainer.tabular import regression

@@ -19,9 +19,9 @@ from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.aggregation.trees.queries import round_query
 from appliance.common.errors import OperatorError
 from appliance.federation.secagg.encoding import LocalResult
-from appliance.local.simulation.secure_sum import SiteBehavior
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
+from appliance.simulation.secure_sum import SiteBehavior
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.export.program import export_program
 from appliance.trainer.trees.model import load_model

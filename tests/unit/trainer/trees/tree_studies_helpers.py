@@ -6,8 +6,8 @@ import joblib
 import pytest
 
 from appliance.dp_sgd.secure_random import SecureRandom
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Machine
+from appliance.simulation.simulation import Simulation
 from appliance.trainer.process.study_session import create_trainer
 
 

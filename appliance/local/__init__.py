@@ -1,1 +1,0 @@
-"""What runs on one machine: local clusters, simulations, the demo and the experiments of the paper."""

@@ -1,1 +1,0 @@
-"""Operations on batches and network outputs, on which ``Task`` is built."""
