@@ -32,8 +32,19 @@ class _SavedTensor(NamedTuple):
     is_lazy: bool = False
 
 
-def _save_tensor(tensor: Tensor) -> _SavedTensor:
-    if _is_large_frozen_parameter(tensor):
+def _save_tensors(tensors: Sequence[Tensor]) -> list[_SavedTensor]:
+    trained = [tensor.untyped_storage() for tensor in tensors if tensor.requires_grad and _is_plain_parameter(tensor)]
+    trained_ids = set(map(id, trained))
+
+    def may_be_lazy(tensor: Tensor) -> bool:
+        """A frozen parameter that is tied to a trainable one must keep its storage."""
+        return _is_large_frozen_parameter(tensor) and id(tensor.untyped_storage()) not in trained_ids
+
+    return [_save_tensor(tensor, may_be_lazy=may_be_lazy(tensor)) for tensor in tensors]
+
+
+def _save_tensor(tensor: Tensor, *, may_be_lazy: bool) -> _SavedTensor:
+    if may_be_lazy:
         with contextlib.suppress(RuntimeError):  # its allocator can't share memory
             return _save_lazily(tensor)
 
@@ -46,10 +57,14 @@ def _save_tensor(tensor: Tensor) -> _SavedTensor:
     return _SavedTensor(tensor=tensor, data=data, elements=elements, values=elements.clone())
 
 
+def _is_plain_parameter(tensor: Tensor) -> bool:
+    return type(tensor) is nn.Parameter and tensor.is_cpu and tensor.layout is torch.strided
+
+
 def _is_large_frozen_parameter(tensor: Tensor) -> bool:
-    if not _HAS_LAZY_COPIES or type(tensor) is not nn.Parameter or tensor.requires_grad:
+    if not _HAS_LAZY_COPIES or not _is_plain_parameter(tensor):
         return False
-    return tensor.is_cpu and tensor.layout is torch.strided and tensor.numel() >= _MIN_LAZY_ELEMENTS
+    return not tensor.requires_grad and tensor.numel() >= _MIN_LAZY_ELEMENTS
 
 
 def _save_lazily(tensor: Tensor) -> _SavedTensor:
@@ -85,7 +100,6 @@ class ModuleSnapshot:
     def save(self) -> None:
         """Replace the copy with the current state."""
         self._containers: list[tuple[Any, Any]] = []
-        self._tensors: list[_SavedTensor] = []
         self._arrays: list[tuple[NDArray[Any], NDArray[Any]]] = []
         self._scripted: list[tuple[nn.Module, str, Tensor]] = []
 
@@ -97,8 +111,11 @@ class ModuleSnapshot:
                 seen[id(value)] = value
                 pending += self._save_value(value)
 
+        tensors = [value for value in seen.values() if isinstance(value, Tensor) and not value.is_inference()]
+        self._tensors = _save_tensors(tensors)
+
     def _save_value(self, value: Any) -> Sequence[Any]:
-        """Copy one value, and return the values that it contains."""
+        """Copy one value unless it is a tensor, and return the values that it contains."""
         if isinstance(value, nn.Module):
             if isinstance(value, torch.jit.ScriptModule):  # its tensors are not in ``vars``
                 for name, buffer in value.named_buffers(recurse=False):
@@ -114,9 +131,7 @@ class ModuleSnapshot:
             self._containers.append((value, list(value)))
             return list(value)
 
-        if isinstance(value, Tensor) and not value.is_inference():
-            self._tensors.append(_save_tensor(value))
-        elif isinstance(value, np.ndarray) and value.flags.writeable:
+        if isinstance(value, np.ndarray) and value.flags.writeable:
             self._arrays.append((value, value.copy()))
         return value if isinstance(value, tuple) else ()
 

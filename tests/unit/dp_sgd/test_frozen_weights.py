@@ -43,3 +43,11 @@ def test_frozen_weight_that_is_only_read_is_not_copied():
     layer(torch.ones(100))
     snapshot.restore()
     assert torch._C._is_cow_tensor(layer.weight)
+
+
+def test_frozen_parameter_stays_tied_to_a_trainable_one():
+    model = nn.Linear(100, 100)
+    model.tied = nn.Parameter(model.weight.detach(), requires_grad=False)
+    ModuleSnapshot(model).restore()
+    nn.init.ones_(model.weight)
+    assert model.tied.equal(model.weight)
