@@ -14,7 +14,7 @@ gradient. No sample may therefore decide how another one is computed:
 
 import random
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from appliance.dp_sgd.interception import RankOne, Substitution, Survey
-from appliance.dp_sgd.sample_gradients import SampleGradients, l2_norm
+from appliance.dp_sgd.sample_gradients import SampleGradients
 from appliance.dp_sgd.samples import Sample, SampleLoss, synthesize
 from appliance.dp_sgd.slots import Chunk, compute_chunks, expected_chunks
 from appliance.tensors.backward_pass import Gradients, compute_gradients
@@ -36,7 +36,7 @@ _CHUNK_SIZES = (2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 5
 _MAX_CHUNK_ELEMENTS = 2**25
 _MAX_SAMPLE_ELEMENTS = 2**14
 _TOKEN_MULTIPLE = 16
-_PROBE_TOLERANCE = 0.01
+_PROBE_TOLERANCE = 1e-3
 
 # Rough costs in nanoseconds. Measuring them would let the machine's load, and so the data, choose the chunks.
 _CALL_COST = 150_000
@@ -105,7 +105,7 @@ class BookKeeper:
 
         fillers = map_tensors(lambda tensor: tensor[None], filler)
         probed = self._compute(plan, fillers, Chunk(plan.size, {0: 0}), torch.ones(1, plan.draws))
-        return plan if _agrees(probed, expected) else None
+        return plan if _agrees(probed, expected, self._parameters) else None
 
     def compute(
         self, plan: Plan, samples: Sample, chunk: Chunk, on_failure: Callable[[int, Exception], None]
@@ -131,7 +131,7 @@ class BookKeeper:
 
     def _count_slot_elements(self, survey: Survey, rank_one: RankOne) -> int:
         formed = [parameter for index, parameter in enumerate(self._parameters) if index not in rank_one]
-        return survey.elements + survey.draws + 3 * sum(parameter.numel() for parameter in formed)
+        return survey.elements + survey.draws + 4 * sum(parameter.numel() for parameter in formed)
 
     def _estimate_cost(self, survey: Survey, rank_one: RankOne, size: int) -> float:
         slot_cost = _ELEMENT_COST * self._count_slot_elements(survey, rank_one) + _PRODUCT_COST * survey.products
@@ -192,9 +192,13 @@ class BookKeeper:
         biases = set(plan.rank_one.values())
         leaves = {}
         for index, parameter in enumerate(self._parameters):
-            if index not in biases:
-                values = parameter.new_zeros(parameter.shape[0]) if index in plan.rank_one else parameter.detach()
-                leaves[index] = values.expand(plan.size, *values.shape).requires_grad_()
+            if index in plan.rank_one:
+                zeros = parameter.new_zeros(parameter.shape[0])
+                leaves[index] = zeros.expand(plan.size, -1).requires_grad_()
+            elif index not in biases:
+                shared = parameter.detach().expand(plan.size, *parameter.shape)
+                # A model may write to a parameter, and no other slot may read that.
+                leaves[index] = shared.clone(memory_format=torch.contiguous_format).requires_grad_()
         return leaves
 
     def _forward(
@@ -262,14 +266,17 @@ def _generator_states() -> tuple[object, ...]:
     return random.getstate(), np.asarray(keys).tobytes(), position, torch.get_rng_state().numpy().tobytes()
 
 
-def _agrees(probed: SampleGradients, expected: Gradients) -> bool:
-    """Return whether a chunk has given one sample's norms. Under vmap, a model may skip a hook or take another path."""
-    references = {index: gradient for index, gradient in enumerate(expected) if gradient is not None}
-    probed_norms = probed.parameter_norms()[0]
-    if probed_norms.keys() != references.keys():
+def _agrees(probed: SampleGradients, expected: Gradients, parameters: Sequence[Tensor]) -> bool:
+    """Return whether a chunk has given one sample's gradients. Under vmap, a model may skip a hook, for example."""
+    references = {index: gradient.to_dense() for index, gradient in enumerate(expected) if gradient is not None}
+    if probed.parameter_norms()[0].keys() != references.keys():
         return False
 
-    norms = torch.cat([probed_norms[index] for index in references])
-    expected_norms = torch.stack([l2_norm(gradient.to_dense()) for gradient in references.values()])
-    error = torch.dist(norms, expected_norms)
-    return bool(error <= _PROBE_TOLERANCE * l2_norm(expected_norms))
+    gradients = [torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters]
+    probed.add_to(gradients, torch.ones(1))
+    for index, reference in references.items():
+        error = torch.dist(gradients[index], reference)
+        allowed = _PROBE_TOLERANCE * (torch.linalg.vector_norm(reference) + _PROBE_TOLERANCE)
+        if not error <= allowed:  # also NaN
+            return False
+    return True

@@ -117,6 +117,18 @@ def with_hook():
     return layer
 
 
+def with_masking_hook():
+    layer = nn.Linear(4, 4)
+    layer.weight.register_hook(lambda gradient: gradient * torch.tensor([1.0, 1.0, 1.0, -1.0]))
+    return layer
+
+
+def reverse_gradient(_, rows):
+    if rows.requires_grad:
+        rows.register_hook(torch.neg)
+    return rows
+
+
 def with_kept_view():
     layer = nn.Linear(4, 4)
     view = layer.weight.T
@@ -164,6 +176,8 @@ def with_side_reference():
         (lambda: Through(embed, nn.Embedding(2, 4, max_norm=0.1).requires_grad_(requires_grad=False)), False),
         (with_side_reference, True),
         (with_hook, False),
+        (with_masking_hook, False),
+        (lambda: Through(reverse_gradient), False),
         (with_kept_view, False),
     ],
 )
@@ -173,6 +187,30 @@ def test_vmap_is_used_only_where_it_gives_the_sum_of_single_samples(make_layer, 
     total, count, passes = clipped_sum(model, samples)
     assert (passes < count) is is_vectorized
     torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
+
+
+def widen_range(module, rows):
+    with torch.no_grad():
+        module.layer.bias.clamp_(min=rows.abs().amax(0))
+    return rows / module.layer.bias
+
+
+def test_no_sample_reads_what_another_writes_to_a_trainable_parameter():
+    model = nn.Sequential(Through(widen_range, nn.Linear(8, 8)), nn.Linear(8, 3))
+    nn.init.ones_(model[0].layer.bias)
+    others = [(torch.rand(1, 8), torch.tensor([0])) for _ in range(63)]
+    odd = (torch.full((1, 8), 100.0), torch.tensor([0]))
+
+    whole, _, _ = clipped_sum(model, [odd, *others])
+    without, _, _ = clipped_sum(model, others)
+    assert (whole - without).norm() <= MAX_GRAD_NORM + 1e-3
+
+
+def test_chunks_may_reach_different_parameters():
+    passes = itertools.count()
+    model = cnn(Through(lambda module, rows: rows if next(passes) in (3, 5) else module.layer(rows), nn.Linear(4, 4)))
+    _, count, _ = clipped_sum(model, [sample() for _ in range(300)])
+    assert count == 300
 
 
 def test_sample_fails_only_in_its_own_slot():
