@@ -239,6 +239,7 @@ def test_surplus_metrics_are_named_and_the_others_are_shown_for_each_site_in_80_
     result = simulate("train.py", *SITES)
 
     _, by_site = result.stdout.split("Each site's results")
+    by_site = by_site.partition("for a cluster:")[0]  # a command follows, which may have a long path
     assert "average precision 63" in by_site
     assert "average precision 64" not in result.stdout
     assert max(map(len, by_site.splitlines())) <= 80

@@ -34,7 +34,7 @@ HARMLESS = (
     "appliance.trainer.programs.probe.is_bundled",
     "appliance.trainer.programs.versions.satisfies",
     # It starts no process, and only keeps those that a job starts for the next job.
-    "appliance.local.simulation.site_group.FORK_SERVERS",
+    "appliance.simulation.site_group.FORK_SERVERS",
     # It escapes and shortens a text.
     "appliance.trainer.loading.stored_traceback.printable_traceback",
     # It copies a module of ours into an environment.
