@@ -27,6 +27,19 @@ SECOND_STUDIES = {
     "other-sites": "ten short rounds, without a common site",
     "fast-sites": "ten short rounds at the first study's fast sites",
 }
+FEATURES = {
+    "--help": ("`--help`", "`--version`", 2),
+    "study show first": ("`study show`", "the API's JSON", 2),
+    "study compare first second": ("`study compare`", "the API's JSON", 2),
+    "Node.weights": ("`Node.weights`", "safetensors", 3),
+    "Node.predict, one row": ("a further `Node.predict`, one row", "LightGBM", 3),
+    "model predict": ("`model predict`", "LightGBM", 1),
+    "study, trees": ("a study of trees", "LightGBM", 1),
+    "study, Cox": ("a Cox regression", "lifelines", 1),
+    "study, script": ("a script's study", "PyTorch", 1),
+    "study start, to the first step": ("`study start`, until the first step", "the script's start", 1),
+    "study amend, to the first step": ("`study amend`, until the first step", "the script's start", 1),
+}
 ROBUST_STRATEGIES = ("median", "trimmed-mean", "krum", "norm-clipping")
 FAULTS = {
     "none": "none",
@@ -197,6 +210,18 @@ BLOCKS: Mapping[str, str] = {
         "on the pooled predictions by at most {intervals[credit rare difference]:.5f}. In simulated samples, the 95 % "
         "interval contains the true AUROC in {intervals[rare auroc]:.1f} % of the cases with about 100 events, but in "
         "only {intervals[few auroc]:.1f} % with about 20."
+    ),
+    "features": _table(
+        ("Feature", "Instead", "Baseline, s", "Now, s", "Ratio", "Ratio on the large input"),
+        (
+            (
+                label,
+                alternative,
+                *(f"{{features[{run} small {case} s]:.{digits}f}}" for run in ("baseline", "current")),
+                *(f"{{features[current {size} {case} ratio]:.1f}}" for size in ("small", "large")),
+            )
+            for case, (label, alternative, digits) in FEATURES.items()
+        ),
     ),
     "simulate": _table(
         ("CPU time", "Plain library, s", "`simulate`, s", "Ratio", "Ratio at the baseline commit"),

@@ -198,6 +198,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "validation": Benchmark("python -m bench.validation", _by_case, opt_in=True),
     "tree_study": Benchmark("python -m bench.trees --tables credit", dict, opt_in=True),
+    "features": Benchmark("python -m bench.features --baseline 03327f4fa", _by_case, opt_in=True),
     "simulate": Benchmark("python -m bench.simulate_cost --baseline 03327f4fa", dict, opt_in=True),
     "label_skew": Benchmark(
         "python -m bench.label_skew frozen-federated frozen-federated-lda frozen-classes-lda frozen-pooled",
