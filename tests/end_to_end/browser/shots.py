@@ -25,6 +25,8 @@ STUDY_PAGES = (
     "validated#/study/mortality",
     "scripts#/study/three",
     "scripts#/study/forty",
+    "special#/study/noisy",
+    "special#/study/amended",
 )
 
 

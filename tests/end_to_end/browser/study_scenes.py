@@ -11,7 +11,9 @@ from appliance.common.ids import StudyName, compute_digest
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics, ResidualBin
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
-from appliance.protocol.study import Study
+from appliance.protocol.study import Amends, Study
+from appliance.sdk.methods.revisions import summarize_revisions
+from appliance.sdk.views.amendments import AmendmentView, RevisionView
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import EvaluationView, LineageEntry, ModelView, SiteResultView
 from appliance.sdk.views.studies import ParticipationView, ResidualsView, SiteView, StudyDetails, StudyView
@@ -26,7 +28,11 @@ MARKUP = "<img src=x onerror=\"document.title='taken'\">"
 SCRIPT_END = "</script><script>document.title='taken'</script><!--"
 LONG_NAME = "readmission_within_thirty_days_of_discharge_from_intensive_care"
 SHARED = Privacy("sum", site_metrics="shared")
-COSTS = Study("costs", task=TaskSettings("tabular", "claims", options={"label": "cost"}), rounds=Rounds(watch="RMSE"))
+COSTS = Study(
+    "costs",
+    task=TaskSettings("tabular", "claims", options={"label": "cost", "numbers": ["age"], "calibrate": True}),
+    rounds=Rounds(watch="RMSE"),
+)
 
 
 class StudiesNode(FakeNode):
@@ -329,6 +335,73 @@ def _swept(name: str, *arguments: str) -> Study:
     return Study(name, task=task, rounds=Rounds(last=10, watch="auroc"))
 
 
+def special() -> StudiesNode:
+    """A study whose metrics have noise, and one with two revisions and a pending third."""
+    node = StudiesNode()
+    _put_noisy(node)
+    _put_amended(node)
+    return node
+
+
+def _put_noisy(node: StudiesNode) -> None:
+    def metrics(number: int) -> Metrics:
+        exact = scenes.classification_metrics(number)
+        return Metrics(exact.accuracy + 0.02 * math.sin(5 * number), exact.loss, exact.samples)
+
+    margins = {"accuracy": 0.04, "loss": 0.08}
+    entries = history(12, metrics)
+    entries[1:] = [replace(each, margins=margins) for each in entries[1:]]
+    node.put(
+        replace(LOANS, name="noisy", privacy=Privacy("sum", epsilon=3.0), rounds=Rounds(last=12)),
+        entries,
+        best=EvaluationView(entries[-1].version, entries[-1].metrics, margins=margins),
+        margins=margins,
+        epsilon=2.987,
+    )
+
+
+def _put_amended(node: StudiesNode) -> None:
+    first = replace(_swept("amended", "--lr", "0.1"), rounds=Rounds(last=6, watch="loss"))
+    second = replace(
+        _swept("amended", "--lr", "0.01", "--scheduler", "cosine"),
+        rounds=Rounds(last=12, watch="loss"),
+        amends=Amends(revision=2, first=first.digest, previous=first.digest),
+    )
+    common = {"by": "node0", "at": 1.79e9, "trained_sites": list(scenes.NODES[:3])}
+    revisions = [
+        RevisionView(number=1, study=first, digest=first.digest, base_version=0, first_round=1, last_round=6, **common),
+        RevisionView(
+            number=2, study=second, digest=second.digest, base_version=7, first_round=7, last_round=12, **common
+        ),
+    ]
+    pending = AmendmentView(
+        revision=3,
+        digest=LOANS.digest,
+        by="node0",
+        at=time.time() - 600,
+        approved_by=["node0"],
+        refused_by=["node1"],
+        undecided=["node2"],
+        lacks=0,
+        notes={"node1": "Our ethics board has not approved the additional columns."},
+        text="revision 3 waits for node2",
+    )
+
+    entries = history(12, script_metrics)
+    entries[8:] = [replace(each, revision=2) for each in entries[8:]]
+    notes = list(summarize_revisions(revisions).values())
+    node.put(
+        second,
+        entries,
+        {"revisions": revisions},
+        revision=2,
+        amendment=pending,
+        data=DataView(amended_at={7: 2}),
+        notes=notes,
+        shared_notes=notes,
+    )
+
+
 def analyses() -> StudiesNode:
     """Two finished trainings, and after them analyses in each state."""
     node = StudiesNode()
@@ -348,6 +421,7 @@ NODES: dict[str, Callable[[], StudiesNode]] = {
     "validated": validated,
     "scripts": scripts,
     "sweep": sweep,
+    "special": special,
     "analyses": analyses,
 }
 
