@@ -1,24 +1,17 @@
 """The report that ``study result --out`` writes, opened from a file while no node runs."""
 
-import asyncio
-import contextlib
 import json
 import re
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from click.testing import CliRunner
 from playwright.async_api import Browser
 
-from appliance.cli.main import main
-from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from tests.end_to_end.browser import study_scenes
-from tests.end_to_end.browser.conftest import ConsolePage, open_node
+from tests.end_to_end.browser.conftest import open_node
+from tests.end_to_end.browser.report_helpers import A4_CONTENT_HEIGHT, A4_CONTENT_WIDTH, open_report, write_reports
 from tests.end_to_end.browser.study_scenes import MARKUP, SCRIPT_END
-from tests.ports import free_ports
-from tests.unit.node.api.fake import FakeNode, served
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -27,52 +20,21 @@ STUDIES = {
     "typical": ["loans", "costs", "audit", "private"],
     "analyses": ["breast"],
     "scripts": ["pooled"],
+    "special": ["noisy", "amended"],
 }
-A4_CONTENT_WIDTH = 680
-A4_CONTENT_HEIGHT = 1000
-
-
-async def write_reports(folder: Path) -> None:
-    """Write each study's files into a directory with its name."""
-    [config] = create_cluster(folder / "cluster", ClusterPlan(nodes=1, base_port=free_ports(3)))
-
-    async def write(name, directory):
-        words = ["study", "result", name, "--out", str(directory), "--config", str(config)]
-        result = await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False)
-        assert result.exit_code == 0, result.output
-
-    for scene, names in STUDIES.items():
-        async with served(study_scenes.NODES[scene](), config.parent / "state"):
-            for name in names:
-                await write(name, folder / name)
-
-    node = study_scenes.validated()
-    study_scenes.withhold_total(node, "mortality")
-    async with served(node, config.parent / "state"):
-        await write("mortality", folder / "withheld")
+PHONE = {"width": 375, "height": 800}
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def reports(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("reports")
-    await write_reports(folder)
+    for scene, names in STUDIES.items():
+        await write_reports(study_scenes.NODES[scene](), names, folder)
+
+    node = study_scenes.validated()
+    study_scenes.withhold_total(node, "mortality")
+    await write_reports(node, ["mortality"], folder / "withheld")
     return folder
-
-
-@contextlib.asynccontextmanager
-async def open_report(browser: Browser, folder: Path, **context: object) -> AsyncIterator[ConsolePage]:
-    """Open a report, and verify afterwards that it had no error and requested nothing."""
-    address = (folder / "report.html").as_uri()
-    async with await browser.new_context(offline=True, **context) as window:
-        view = ConsolePage(FakeNode(), await window.new_page(), port=0)
-        requests: list[str] = []
-        view.page.on("request", lambda request: requests.append(request.url))
-        await view.page.goto(address)
-        assert view.errors == []
-        await view.page.wait_for_selector("main[aria-busy=false]")
-        yield view
-        assert view.errors == []
-        assert requests == [address]
 
 
 @pytest.mark.parametrize("name", [name for names in STUDIES.values() for name in names])
@@ -143,7 +105,7 @@ async def test_report_embeds_nothing_of_this_site_or_of_other_studies(reports: P
 
 
 async def test_report_with_a_withheld_total_has_no_pooled_cards(browser, reports):
-    async with open_report(browser, reports / "withheld") as view:
+    async with open_report(browser, reports / "withheld" / "mortality") as view:
         assert await view.page.locator("#performance").count() == 1
         assert await view.page.locator("#roc, #by-class, #curves").count() == 0
         assert not re.search("NaN|Infinity|undefined|null", await view.page.inner_html("main"))
@@ -194,3 +156,50 @@ async def test_printed_report_has_every_label_of_its_axes_on_the_page(browser, r
 async def test_report_of_a_script_says_that_its_curves_are_averaged(browser, reports):
     async with open_report(browser, reports / "pooled") as view:
         assert "averaged" in await view.page.inner_text("#curves .title")
+
+
+async def test_phone_shows_tables_of_words_without_scrolling(browser, reports):
+    async with open_report(browser, reports / "mortality", viewport=PHONE) as view:
+        hidden_widths = await view.page.locator("#participation .scroll, #predictors .scroll").evaluate_all(
+            "areas => areas.map(area => area.scrollWidth - area.clientWidth)"
+        )
+
+    assert hidden_widths == [0, 0]
+
+
+async def test_phone_shows_a_long_label_on_one_line(browser, reports):
+    async with open_report(browser, reports / "amended", viewport=PHONE) as view:
+        lines = await view.page.get_by_text("Hyperparameters", exact=True).evaluate(
+            """label => {
+              const range = new Range();
+              range.selectNodeContents(label);
+              return range.getClientRects().length;
+            }"""
+        )
+
+    assert lines == 1
+
+
+async def test_phone_gives_a_forest_plot_half_of_its_width(browser, reports):
+    async with open_report(browser, reports / "mortality", viewport=PHONE) as view:
+        box = await view.page.locator("#forest .plot").first.bounding_box()
+
+    assert box["width"] >= PHONE["width"] / 2
+
+
+async def test_values_of_a_single_group_are_near_their_labels(browser, reports):
+    async with open_report(browser, reports / "costs") as view:
+        card = await view.page.locator("#performance").bounding_box()
+        table = await view.page.locator("#performance table").bounding_box()
+
+    assert table["width"] < card["width"] / 2
+
+
+async def test_scrollbars_are_dark_in_dark_mode(browser, reports):
+    async with open_report(browser, reports / "mortality", color_scheme="dark") as view:
+        area = view.page.locator("#performance .scroll")
+        colors = await area.evaluate("area => getComputedStyle(area).scrollbarColor")
+
+    channels = [int(channel) for channel in re.findall(r"\d+", colors)]
+    assert channels, "Firefox chooses white"
+    assert max(channels) < 128

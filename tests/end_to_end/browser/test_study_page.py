@@ -473,3 +473,12 @@ async def test_study_page_shows_this_sites_fault_in_it(browser, kind, study):
         for name in ("loans", "costs"):
             await view.open(f"/study/{name}")
             assert ("IndexError" in await view.page.inner_text("main")) == (name == "loans")
+
+
+async def test_printed_front_page_has_the_description_below_the_name(browser):
+    async with open_node(browser, study_scenes.typical()) as view:
+        await view.page.emulate_media(media="print")
+        name = await view.page.locator("#learning h1").bounding_box()
+        description = await view.page.locator("#learning .description").bounding_box()
+
+    assert description["y"] >= name["y"] + name["height"]
