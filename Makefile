@@ -67,12 +67,13 @@ FLOWER_APP_PACKAGES := flwr-datasets==0.6.1 datasets==4.8.5 huggingface_hub==1.3
 FLOWER_APPS := $(PYTHONS)/flower-newest/.apps
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
+FIREFOX := $(PYTHONS)/firefox/bin/geckodriver
 # Otherwise each of the tests' many processes compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo docs generate lint lint-quick lint-workflow nightly lock check-wheels rpm repo clean
-.PHONY: setup setup-ci setup-debian setup-flower setup-fuzz setup-guests setup-history setup-system
+.PHONY: setup setup-ci setup-debian setup-firefox setup-flower setup-fuzz setup-guests setup-history setup-system
 .PHONY: test test-slow test-system-smoke test-system test-selinux test-gpu test-flower test-dependencies test-release
 .PHONY: test-deepspeed test-trainers test-trainers-lowest test-trainers-newest
 
@@ -82,6 +83,12 @@ help:
 setup: $(READY)
 
 setup-fuzz: $(FUZZER)
+
+setup-firefox: $(FIREFOX)
+
+# Debian has no geckodriver. This Firefox uses the system's GTK, which Debian's chromium installs.
+$(FIREFOX):
+	micromamba create --yes --quiet --prefix "$(CURDIR)/$(PYTHONS)/firefox" --override-channels --channel conda-forge firefox geckodriver
 
 # Everything that .ci/run needs, with the downloads in parallel. Python compiles the modules that the tests import.
 setup-ci:
@@ -173,7 +180,7 @@ test: lint-quick
 
 # Tests that only compute would starve the trainers of real clusters, so they run first. The tests of one file may share
 # a cluster. Each run follows also after a failure.
-test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS))
+test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS) $(FIREFOX))
 	status=0; \
 	$(call pytest,slow) -n 2 --dist loadfile -m "slow and $(MARKS)" --ignore $(END_TO_END) || status=1; \
 	$(call pytest,end-to-end) -n 2 --dist loadgroup -m "slow and not alone and $(MARKS)" $(END_TO_END) --ignore $(END_TO_END)/system || status=1; \
