@@ -9,7 +9,9 @@ import multiprocessing
 import os
 import re
 import subprocess
+import weakref
 from collections.abc import Iterator, Sequence
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 import msgspec
@@ -35,12 +37,25 @@ class Outcome(msgspec.Struct, frozen=True):
     stderr: bytes = b""
 
 
+_connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+
+
+def _close_connections() -> None:
+    """A fork that held them open would hide this program's end from the processes."""
+    for connection in list(_connections):
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_connections)
+
+
 class _Process:
     """A process that runs one call at a time. ``inherited`` is what it has taken from this process."""
 
     def __init__(self, program: Sequence[str], inherited: object) -> None:
         self.inherited = inherited
         self._connection, other_end = multiprocessing.Pipe()
+        _connections.add(self._connection)
         with other_end:
             # In its own session, it survives a notebook's interrupt of another cell.
             self._process = subprocess.Popen(  # noqa: S603 - this product's own command, without a shell
@@ -64,11 +79,6 @@ class _Process:
         return msgspec.msgpack.decode(reply, type=Outcome)
 
     def stop(self) -> None:
-        """End an idle process. A fork of this program may hold the connection open."""
-        self._process.terminate()
-        self.interrupt()
-
-    def interrupt(self) -> None:
         """Close the connection, on which the command removes its unfinished file and ends."""
         self._connection.close()
         try:
@@ -123,7 +133,7 @@ def _interrupting(process: _Process) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        process.interrupt()
+        process.stop()
         raise
 
 

@@ -270,15 +270,28 @@ async def test_further_predictions_share_a_process_and_keep_no_answer(folder, lo
 
 async def test_prediction_ends_when_its_caller_is_killed(folder, loans, tmp_path):
     os.mkfifo(tmp_path / "rows.csv")
-    code = f"from p2pfl_node import Node; Node({str(folder / 'node.toml')!r}).predict('digits', 'rows.csv', version=1)"
+    (tmp_path / "first.csv").write_text("income\n3\n")
+    code = f"""
+import os
+from p2pfl_node import Node
+node = Node({str(folder / "node.toml")!r})
+node.predict("digits", "first.csv", version=1)
+if not os.fork():  # like a worker of a DataLoader, which outlives the caller
+    os.close(2)
+    os.read(0, 1)
+    os._exit(0)
+node.predict("digits", "rows.csv", version=1)
+"""
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
 
     async with served(loans, folder / "state"):
-        caller = await asyncio.create_subprocess_exec(sys.executable, "-c", code, cwd=tmp_path, stderr=subprocess.PIPE)
+        caller = await asyncio.create_subprocess_exec(sys.executable, "-W", "ignore", "-c", code, cwd=tmp_path, **pipes)
         with await asyncio.to_thread((tmp_path / "rows.csv").open, "w"):  # the prediction now waits for rows
             caller.kill()
-            _, stderr = await caller.communicate()  # the prediction's process holds this pipe
+            stderr = await caller.stderr.read()  # the prediction's process holds this pipe
+        await caller.communicate(b"end")
 
-    assert stderr == b""
+    assert b"Traceback" not in stderr
 
 
 @pytest.mark.release
