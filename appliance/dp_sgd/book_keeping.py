@@ -5,7 +5,8 @@ gradient. No sample may therefore decide how another one is computed:
 
 - Whether samples run in chunks, and of which size, depends only on the model and on their own signature, which is
   probed with a synthetic sample.
-- Each sample has an independent slot (see ``slots``), and ``vmap`` keeps the slots apart.
+- Each sample has an independent slot (see ``slots``), and ``vmap`` keeps the slots apart, if only the operators
+  of ``integer_operators`` get indices.
 - Empty slots hold the synthetic sample, which has passed in every slot. So a chunk fails only if one of its samples
   fails in its own slot.
 - A sample has its own random numbers for dropout, also in a retry, and ``vmap`` rejects any other draw.
@@ -20,7 +21,9 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import disable_saved_tensors_hooks
 
+from appliance.dp_sgd.integer_operators import IntegerSurvey
 from appliance.dp_sgd.interception import RankOne, Substitution, Survey
 from appliance.dp_sgd.sample_gradients import SampleGradients
 from appliance.dp_sgd.samples import Sample, SampleLoss, synthesize
@@ -80,7 +83,8 @@ class BookKeeper:
         # On a GPU, a synthetic index that is out of range would break the device.
         is_on_cpu = all(parameter.is_cpu for parameter in self._parameters)
         is_compiled = any(_is_compiled(module) for module in model.modules())
-        self._may_use_chunks = batch_size >= _MIN_BATCH_SIZE and is_on_cpu and not is_compiled
+        is_suitable = is_on_cpu and not is_compiled and not _has_gradient_hooks(model)
+        self._may_use_chunks = batch_size >= _MIN_BATCH_SIZE and is_suitable
 
         # vmap loops over the samples for such an operator, which is still correct.
         warnings.filterwarnings("ignore", "There is a performance drop because we have not yet implemented")
@@ -93,9 +97,12 @@ class BookKeeper:
         filler = synthesize(sample)
         generator_states = _generator_states()
         survey = Survey(self._parameters)
+        integers = IntegerSurvey()
         try:
-            with survey:
+            with survey, integers:
                 loss = self._sample_loss(*filler)
+            if survey.has_hook or not integers.is_allowed:
+                return None
             plan = self._choose_plan(survey, filler)
             if not self._is_faster_than_alone(survey, plan) or _generator_states() != generator_states:
                 return None
@@ -214,7 +221,8 @@ class BookKeeper:
                 loss = self._sample_loss(*sample)
             return loss.reshape(()), substitution.inputs
 
-        losses, inputs = torch.vmap(forward_slot, randomness="error")(samples, leaves, numbers)
+        with disable_saved_tensors_hooks("such a hook would see the activations of all slots"):
+            losses, inputs = torch.vmap(forward_slot, randomness="error")(samples, leaves, numbers)
         return [losses], inputs
 
 
@@ -250,6 +258,12 @@ def _is_compiled(module: nn.Module) -> bool:
     if isinstance(module, torch.jit.ScriptModule):
         return True
     return hasattr(module, "_orig_mod") or getattr(module, "_compiled_call_impl", None) is not None
+
+
+def _has_gradient_hooks(model: nn.Module) -> bool:
+    """A chunk would skip them, and the probe can't show that if they change only some gradients."""
+    has_module_hooks = any(module._backward_hooks or module._backward_pre_hooks for module in model.modules())
+    return has_module_hooks or any(parameter._backward_hooks for parameter in model.parameters())
 
 
 def _may_have_rare_shape(sample: Sample) -> bool:

@@ -27,6 +27,7 @@ class Survey(TorchFunctionMode):
     Attributes:
         calls, elements, products: the numbers of calls, of their results' elements, and of the layers' multiplications.
         draws: how many random numbers dropout takes.
+        has_hook: whether the pass has registered a gradient hook, which vmap would skip.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
@@ -38,6 +39,7 @@ class Survey(TorchFunctionMode):
         self.elements = 0
         self.products = 0
         self.draws = 0
+        self.has_hook = False
 
     def find_rank_one(self) -> RankOne:
         used_once = {id(each): index for index, each in enumerate(self._parameters) if self._uses[id(each)] == 1}
@@ -46,6 +48,8 @@ class Survey(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        if func is Tensor.register_hook:
+            self.has_hook = True
         if func in WITH_DROPOUT:
             result = WITH_DROPOUT[func](self._uniform, *args, **kwargs)
         else:

@@ -1,5 +1,6 @@
 """One sample changes the clipped sum by at most 1, and never the way in which another sample is computed."""
 
+import contextlib
 import itertools
 import random
 
@@ -12,6 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.dp_sgd import book_keeping
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
 from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
+from appliance.dp_sgd.integer_operators import INDEXING
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from tests.unit.dp_sgd.crafted import coupled_random
@@ -129,6 +131,17 @@ def reverse_gradient(_, rows):
     return rows
 
 
+def clamp_gradient(_, rows):
+    if rows.requires_grad:
+        rows.register_hook(lambda gradient: gradient.clamp(-1e6, 1e6))
+    return rows
+
+
+def with_saved_tensor_hooks(_, rows):
+    with torch.autograd.graph.saved_tensors_hooks(torch.clone, torch.clone):
+        return rows.tanh()
+
+
 def with_kept_view():
     layer = nn.Linear(4, 4)
     view = layer.weight.T
@@ -177,6 +190,9 @@ def with_side_reference():
         (with_side_reference, True),
         (with_hook, False),
         (with_masking_hook, False),
+        (lambda: Through(clamp_gradient), False),
+        (lambda: Through(with_saved_tensor_hooks), False),
+        (lambda: Through(lambda _, rows: rows.index_fill(1, (rows[0, :1] > 0.5).long(), 0.0)), False),
         (lambda: Through(reverse_gradient), False),
         (with_kept_view, False),
     ],
@@ -204,6 +220,33 @@ def test_no_sample_reads_what_another_writes_to_a_trainable_parameter():
     whole, _, _ = clipped_sum(model, [odd, *others])
     without, _, _ = clipped_sum(model, others)
     assert (whole - without).norm() <= MAX_GRAD_NORM + 1e-3
+
+
+INDEXED = {
+    "gather": lambda row, index: row.gather(0, index),
+    "index": lambda row, index: row[index],
+    "index_put": lambda row, index: row.index_put((index,), row[:1]),
+    "index_select": lambda row, index: row.index_select(0, index),
+    "nll_loss_forward": lambda row, index: nn.functional.nll_loss(row[None], index, row.detach()),
+    "nll_loss2d_forward": lambda row, index: nn.functional.nll_loss(row.view(1, 4, 1, 1), index.view(1, 1, 1)),
+    "scatter": lambda row, index: row.scatter(0, index, 9.0),
+    "scatter_add": lambda row, index: row.scatter_add(0, index, row[:1]),
+}
+
+
+@pytest.mark.parametrize("operator", sorted(INDEXING))
+def test_no_index_of_an_allowed_operator_reaches_another_slot(operator):
+    def compute_others(rows, index):
+        rows = rows.clone().requires_grad_()
+        outputs = torch.vmap(INDEXED[operator])(rows, torch.tensor([[0], [index], [0]]))
+        (gradients,) = torch.autograd.grad(outputs.square().sum(), rows)
+        return outputs[::2], gradients[::2]
+
+    rows = torch.rand(3, 4)
+    expected = compute_others(rows, 0)
+    for index in range(-9, 9):
+        with contextlib.suppress(IndexError, RuntimeError):
+            torch.testing.assert_close(compute_others(rows, index), expected)
 
 
 def test_chunks_may_reach_different_parameters():
