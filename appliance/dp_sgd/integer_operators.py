@@ -49,7 +49,7 @@ _ALLOWED = INDEXING | {
 }
 
 
-class IntegerSurvey(TorchDispatchMode):
+class IntegerSurvey(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Observes the forward pass of one sample.
 
     Attributes:
@@ -57,7 +57,7 @@ class IntegerSurvey(TorchDispatchMode):
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.is_allowed = True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
