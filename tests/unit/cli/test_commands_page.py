@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import click
 
 from appliance.cli.main import main
-from docs.generate_commands import COMBINED_GROUP, PAGE, render
+from docs.generate_commands import PAGE, render
 
 
 def _leaf_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
@@ -27,10 +27,6 @@ def _flags(command: click.Command) -> set[str]:
 
 
 def _section(page: str, name: str) -> str:
-    """Return the text on a command. In the combined group, that is its list item and the group's shared options."""
-    if name.startswith(f"{COMBINED_GROUP} "):
-        *_, items, _, shared_options = _section(page, COMBINED_GROUP).split("\n\n")
-        return items.split(f"- `{name}`")[1].split("\n- ")[0] + shared_options
     return page.split(f"## {name}\n")[1].split("\n##", maxsplit=1)[0]
 
 
@@ -43,13 +39,6 @@ def test_section_of_each_command_lists_all_its_options():
     for name, command in _leaf_commands(main):
         listed = re.findall(r"`(?:-\w, )?(--[\w-]+)", _section(page, name))
         assert set(listed) - {"--config"} == _flags(command) - {"--config"}, name
-
-
-def test_each_flag_that_a_command_lists_as_shared_is_described_once():
-    page = render()
-    described = re.findall(r"^- `(--[\w-]+)", _section(page, "Shared options"), re.MULTILINE)
-    mentions = re.findall(r"\(#shared-options\): (.+)", page)
-    assert sorted(described) == sorted({"--config", *re.findall(r"--[\w-]+", " ".join(mentions))})
 
 
 def test_page_names_exactly_the_commands_without_config():
