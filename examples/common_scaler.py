@@ -1,4 +1,4 @@
-"""A network on the heart disease data, whose sites first agree on a scaler. hospital_tables.py writes its data."""
+"""A network on the heart disease data, whose sites first agree on a scaler. Its tables are in bench/hospitals."""
 
 import argparse
 import csv
