@@ -106,6 +106,7 @@ nav:
       - Comparison with other frameworks: concepts/comparison.md
   - Reference:
       - Measured results: reference/results.md
+      - Compatibility: reference/compatibility.md
       - Commands and settings:
           - Commands: reference/commands.md
           - Configuration: reference/configuration.md

@@ -245,8 +245,8 @@ def test_public_names_are_identical_under_all_import_paths() -> None:
         _ = p2pfl_node.Sight  # type: ignore[attr-defined]
 
 
-def test_api_page_lists_all_public_names() -> None:
-    page = (ROOT / "docs/reference/operator-api.md").read_text(encoding="utf-8")
+def test_compatibility_page_lists_all_public_names() -> None:
+    page = (ROOT / "docs/reference/compatibility.md").read_text(encoding="utf-8")
     [row] = (line for line in page.splitlines() if line.startswith("| Python |"))
     assert set(re.findall(r"`(\w+)`", row)) == {"p2pfl_node", *p2pfl_node.__all__} - {"__version__"}
 
