@@ -47,7 +47,7 @@ def run_study(tables: Sequence[Path], label: str, timeout_s: float, logs: Path |
 
 def _start_study(cluster: RealCluster, tables: Sequence[Path], label: str, timeout_s: float) -> None:
     """Start the nodes, and the study that ``study new`` writes for the first table."""
-    cluster.create(*(f"--data=table:{table}" for table in tables))
+    cluster.create("--accept=all", *(f"--data=table:{table}" for table in tables))
     cluster.start_nodes()
     cluster.run_command("study", "new", STUDY, f"--label={label}", f"--data={tables[0]}", "--model=trees", "--yes")
     cluster.wait(cluster.agreed_leader, "a leader", timeout_s)
