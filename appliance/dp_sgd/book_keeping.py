@@ -5,8 +5,9 @@ gradient. No sample may therefore decide how another one is computed:
 
 - Whether samples run in chunks, and of which size, depends only on the model and on their own signature, which is
   probed with a synthetic sample.
-- Each sample has an independent slot (see ``slots``), and ``vmap`` keeps the slots apart, if only the operators
-  of ``integer_operators`` get indices.
+- Each sample has an independent slot (see ``slots``), and ``vmap`` keeps the slots apart, if the model uses only
+  ``allowed_operators``.
+- Every chunk takes the synthetic sample's path through the model's code, or fails.
 - Empty slots hold the synthetic sample, which has passed in every slot. So a chunk fails only if one of its samples
   fails in its own slot.
 - A sample has its own random numbers for dropout, also in a retry, and ``vmap`` rejects any other draw.
@@ -22,13 +23,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import disable_saved_tensors_hooks
+from torch.nn.modules import module as module_hooks
 
-from appliance.dp_sgd.integer_operators import IntegerSurvey
+from appliance.dp_sgd.allowed_operators import OperatorSurvey
 from appliance.dp_sgd.interception import RankOne, Substitution, Survey
 from appliance.dp_sgd.sample_gradients import SampleGradients
 from appliance.dp_sgd.samples import Sample, SampleLoss, synthesize
 from appliance.dp_sgd.slots import Chunk, compute_chunks, expected_chunks
-from appliance.tensors.backward_pass import Gradients, compute_gradients
+from appliance.tensors.backward_pass import Gradients, compute_gradients, find_custom_functions
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from appliance.tensors.nested_tensors import Nested, map_tensors, tensors_in
 from appliance.tensors.seeding import secret_seed
@@ -61,12 +63,14 @@ class Plan(NamedTuple):
         filler: the synthetic sample.
         rank_one: the weights whose gradients stay in two factors.
         draws: the number of random numbers for each sample.
+        path: the calls of the forward pass.
     """
 
     size: int
     filler: Sample
     rank_one: RankOne
     draws: int
+    path: list[str | None]
 
 
 class BookKeeper:
@@ -97,11 +101,11 @@ class BookKeeper:
         filler = synthesize(sample)
         generator_states = _generator_states()
         survey = Survey(self._parameters)
-        integers = IntegerSurvey()
+        operators = OperatorSurvey()
         try:
-            with survey, integers:
+            with survey, operators:
                 loss = self._sample_loss(*filler)
-            if survey.has_hook or not integers.is_allowed:
+            if None in survey.path or operators.unknown or find_custom_functions(loss):
                 return None
             plan = self._choose_plan(survey, filler)
             if not self._is_faster_than_alone(survey, plan) or _generator_states() != generator_states:
@@ -134,7 +138,7 @@ class BookKeeper:
         max_size = _MAX_CHUNK_ELEMENTS / self._count_slot_elements(survey, rank_one)
         sizes = [size for size in _CHUNK_SIZES if size <= min(max_size, 2 * self._batch_size)]
         size = min(sizes, key=lambda each: self._estimate_cost(survey, rank_one, each), default=1)
-        return Plan(size=size, filler=filler, rank_one=rank_one, draws=survey.draws)
+        return Plan(size=size, filler=filler, rank_one=rank_one, draws=survey.draws, path=survey.path)
 
     def _count_slot_elements(self, survey: Survey, rank_one: RankOne) -> int:
         formed = [parameter for index, parameter in enumerate(self._parameters) if index not in rank_one]
@@ -219,6 +223,8 @@ class BookKeeper:
             substitution = Substitution(self._parameters, plan.rank_one, slot_leaves, slot_numbers)
             with substitution:
                 loss = self._sample_loss(*sample)
+            if substitution.path != plan.path:
+                raise NotImplementedError("the model has taken another path than for the synthetic sample")
             return loss.reshape(()), substitution.inputs
 
         with disable_saved_tensors_hooks("such a hook would see the activations of all slots"):
@@ -262,6 +268,8 @@ def _is_compiled(module: nn.Module) -> bool:
 
 def _has_gradient_hooks(model: nn.Module) -> bool:
     """A chunk would skip them, and the probe can't show that if they change only some gradients."""
+    if module_hooks._global_backward_hooks or module_hooks._global_backward_pre_hooks:
+        return True
     has_module_hooks = any(module._backward_hooks or module._backward_pre_hooks for module in model.modules())
     return has_module_hooks or any(parameter._backward_hooks for parameter in model.parameters())
 

@@ -165,12 +165,10 @@ class SampleClipper:
         """Add the clipped gradients of stacked samples to ``totals``. Return the losses of those not omitted."""
         losses: list[Tensor] = []
 
-        def on_failure(index: int, error: Exception) -> None:
-            if self._raise_errors:  # the error is clearer without vmap
-                sample = map_tensors(lambda stacked: stacked[index], samples)
-                losses.extend(self._add_sample(totals, sample))
-            else:
-                self._omit(error)
+        def on_failure(index: int, _: Exception) -> None:
+            """Alone, the model may handle the error. Only the sample and its slot have decided that it gets here."""
+            sample = map_tensors(lambda stacked: stacked[index], samples)
+            losses.extend(self._add_sample(totals, sample))
 
         for gradients in self._compute_stack(plan, samples, on_failure, _MAX_JOINED_ELEMENTS):
             finite, _, factors = self._clip(gradients)
@@ -186,9 +184,6 @@ class SampleClipper:
         elements = 0
         for chunk in draw_chunks(batch_length(samples), plan.size, self._rng):
             for part in self._book_keeper.compute(plan, samples, chunk, on_failure):
-                if parts and part.rows.keys() != parts[0].rows.keys():  # a model's own generator may skip layers
-                    yield join(parts)
-                    parts = []
                 parts.append(part)
                 elements += sum(tensor.numel() for tensor in (*part.rows.values(), *part.inputs.values()))
             if elements > max_elements:

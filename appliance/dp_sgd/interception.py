@@ -13,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 from appliance.dp_sgd.dropout import WITH_DROPOUT
 
 _LAYERS = (functional.linear, functional.conv1d, functional.conv2d, functional.conv3d)
+_READ_GRAD_FN = Tensor.grad_fn.__get__  # type: ignore[union-attr]
 
 RankOne = Mapping[int, int | None]
 """The weights whose only use is in a linear layer that gets one vector, so that their gradient is an outer product.
@@ -21,13 +22,38 @@ Each one's index maps to that of the layer's bias, if the bias is trainable and 
 """
 
 
-class Survey(TorchFunctionMode):
+class _Recorder(TorchFunctionMode):
+    """Records a forward pass's path.
+
+    Attributes:
+        path: the names of its calls, with None for an error, which the model may have caught, and for a gradient hook.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.path: list[str | None] = []
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is Tensor.register_hook or func == _READ_GRAD_FN:
+            self.path.append(None)  # vmap would skip a hook
+        elif func.__name__ != "__get__":
+            self.path.append(func.__name__)
+        try:
+            return self._call(func, args, kwargs or {})
+        except Exception:
+            self.path.append(None)
+            raise
+
+    def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        raise NotImplementedError
+
+
+class Survey(_Recorder):
     """Observes the forward pass of one sample, in which dropout keeps every element.
 
     Attributes:
         calls, elements, products: the numbers of calls, of their results' elements, and of the layers' multiplications.
         draws: how many random numbers dropout takes.
-        has_hook: whether the pass has registered a gradient hook, which vmap would skip.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
@@ -39,17 +65,13 @@ class Survey(TorchFunctionMode):
         self.elements = 0
         self.products = 0
         self.draws = 0
-        self.has_hook = False
 
     def find_rank_one(self) -> RankOne:
         used_once = {id(each): index for index, each in enumerate(self._parameters) if self._uses[id(each)] == 1}
         layers = self._vector_layers.items()
         return {used_once[weight]: used_once.get(bias) for weight, bias in layers if weight in used_once}
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        if func is Tensor.register_hook:
-            self.has_hook = True
+    def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if func in WITH_DROPOUT:
             result = WITH_DROPOUT[func](self._uniform, *args, **kwargs)
         else:
@@ -78,7 +100,7 @@ class Survey(TorchFunctionMode):
         return torch.ones(shape)
 
 
-class Substitution(TorchFunctionMode):
+class Substitution(_Recorder):
     """Runs a forward pass in which each slot has its own leaf for each trainable parameter.
 
     The leaf of a weight in ``rank_one`` is zeros that are added to its layer's outputs, and serves its bias too. Any
@@ -101,18 +123,13 @@ class Substitution(TorchFunctionMode):
         self._substitutes = {id(parameters[index]): leaf for index, leaf in leaves.items() if index not in rank_one}
         self.inputs: dict[int, Tensor] = {}
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         args = [self._substitute(argument) for argument in args]
-        kwargs = {name: self._substitute(value) for name, value in kwargs.items()} if kwargs else {}
+        kwargs = {name: self._substitute(value) for name, value in kwargs.items()}
         if func is functional.linear and not kwargs and id(args[1]) in self._unused_weights:
             return self._run_linear(*args)
         if func in WITH_DROPOUT:
             return WITH_DROPOUT[func](self._uniform, *args, **kwargs)
-
-        # vmap joins the slots' tables, so an index that is out of range would reach another slot's.
-        is_embedding = func.__name__.startswith("embedding")
-        if is_embedding and not any(isinstance(argument, nn.Parameter) for argument in args):
-            raise NotImplementedError("an embedding that is not frozen")
         return func(*args, **kwargs)
 
     def _substitute(self, value: Any) -> Any:

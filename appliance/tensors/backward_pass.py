@@ -16,7 +16,7 @@ _COMPILED = "CompiledFunctionBackward"
 
 def compute_gradients(loss: Tensor, parameters: Sequence[Tensor]) -> Gradients:
     """Return each parameter's gradient, or None if the loss does not depend on it."""
-    functions = _custom_functions(loss)
+    functions = find_custom_functions(loss)
     if all(function == _COMPILED for function in functions):
         # Unlike backward(), this skips the graphs of other tensors, such as a teacher's or precomputed features'.
         return torch.autograd.grad(loss, parameters, allow_unused=True)
@@ -35,7 +35,7 @@ def _clear_gradients(parameters: Sequence[Tensor]) -> None:
         parameter.grad = None
 
 
-def _custom_functions(loss: Tensor) -> set[str]:
+def find_custom_functions(loss: Tensor) -> set[str]:
     """Return the names of the graph's ``autograd.Function`` nodes, whose backward pass may reach further parameters."""
     pending: list[Any] = [loss.grad_fn]
     seen = set()

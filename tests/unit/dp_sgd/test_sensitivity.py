@@ -11,9 +11,9 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd import book_keeping
+from appliance.dp_sgd.allowed_operators import INDEXING
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
 from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
-from appliance.dp_sgd.integer_operators import INDEXING
 from appliance.dp_sgd.secure_random import SecureRandom
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from tests.unit.dp_sgd.crafted import coupled_random
@@ -60,9 +60,8 @@ def clipped_sum(model, samples, batch_size=64):
 def path_dependent(_, rows):
     """Stands for weights that amplify a difference in rounding: each path gives other gradients."""
     is_real = rows.detach().abs().sum() > 100  # the probe's values are small
-    if torch._C._functorch.is_functorch_wrapped_tensor(rows):
-        return torch.where(is_real, -rows, rows)
-    return rows
+    sign = -1 if torch._C._functorch.is_functorch_wrapped_tensor(rows) else 1
+    return torch.where(is_real, sign * rows, rows)
 
 
 ODD_SAMPLES = {
@@ -142,6 +141,28 @@ def with_saved_tensor_hooks(_, rows):
         return rows.tanh()
 
 
+def clamp_gradient_of_node(_, rows):
+    if rows.grad_fn is not None:
+        rows.grad_fn.register_prehook(lambda gradients: (gradients[0].clamp(-1e6, 1e6),))
+    return rows
+
+
+class Identity(torch.autograd.Function):
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(rows):
+        return rows.clone()
+
+    @staticmethod
+    def setup_context(*_):
+        pass
+
+    @staticmethod
+    def backward(_, gradient):
+        return gradient
+
+
 def with_kept_view():
     layer = nn.Linear(4, 4)
     view = layer.weight.T
@@ -191,6 +212,11 @@ def with_side_reference():
         (with_hook, False),
         (with_masking_hook, False),
         (lambda: Through(clamp_gradient), False),
+        (lambda: Through(clamp_gradient_of_node), False),
+        (lambda: Through(lambda _, rows: Identity.apply(rows)), False),
+        (lambda: Through(lambda _, rows: rows + rows.prod()), False),
+        (lambda: Through(lambda _, rows: torch.distributions.Normal(rows, 1.0).mean), False),
+        (lambda: Through(lambda _, rows: rows if rows.requires_grad else rows.clone()), False),
         (lambda: Through(with_saved_tensor_hooks), False),
         (lambda: Through(lambda _, rows: rows.index_fill(1, (rows[0, :1] > 0.5).long(), 0.0)), False),
         (lambda: Through(reverse_gradient), False),
@@ -222,6 +248,23 @@ def test_no_sample_reads_what_another_writes_to_a_trainable_parameter():
     assert (whole - without).norm() <= MAX_GRAD_NORM + 1e-3
 
 
+def test_error_that_the_model_catches_affects_only_its_own_sample():
+    table = torch.rand(4, 8)
+
+    def look_up(_, codes):
+        rows = -table[:1]
+        with contextlib.suppress(IndexError):
+            rows = table[codes[:, 0].long()]
+        return rows
+
+    model = nn.Sequential(Through(look_up), nn.Linear(8, 3))
+    samples = [(torch.tensor([[float(code)]]), torch.tensor([0])) for code in [9, *[1] * 63]]
+
+    total, count, passes = clipped_sum(model, samples)
+    assert passes < count == 64
+    torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
+
+
 INDEXED = {
     "gather": lambda row, index: row.gather(0, index),
     "index": lambda row, index: row[index],
@@ -249,7 +292,7 @@ def test_no_index_of_an_allowed_operator_reaches_another_slot(operator):
             torch.testing.assert_close(compute_others(rows, index), expected)
 
 
-def test_chunks_may_reach_different_parameters():
+def test_no_sample_is_lost_if_a_model_skips_a_layer_in_some_passes():
     passes = itertools.count()
     model = cnn(Through(lambda module, rows: rows if next(passes) in (3, 5) else module.layer(rows), nn.Linear(4, 4)))
     _, count, _ = clipped_sum(model, [sample() for _ in range(300)])
@@ -274,7 +317,7 @@ def test_sample_fails_only_in_its_own_slot():
 
 @pytest.mark.parametrize("dropout", [nn.Dropout(0.25), nn.Dropout(0.25, inplace=True), nn.Dropout2d(0.25)])
 def test_each_sample_has_its_own_dropout_also_after_another_has_failed(dropout, monkeypatch):
-    monkeypatch.setattr(SampleClipper, "_add_sample", None)
+    monkeypatch.setattr(SampleClipper, "_add_sample", lambda *_: [])
     monkeypatch.setattr(book_keeping, "secret_seed", lambda: next(seeds))
     model = nn.Sequential(nn.Conv2d(1, 400, 1, bias=False), dropout)
     nn.init.ones_(model[0].weight)

@@ -36,7 +36,7 @@ def test_slot_depends_only_on_the_samples_own_draw_also_in_retries(draws, failin
 @pytest.mark.parametrize("width", [7, 50])
 def test_crafted_weights_do_not_raise_the_sensitivity_under_vmap(width, positions, first_label, monkeypatch):
     monkeypatch.setattr(book_keeping, "_agrees", lambda *_: True)  # weights can be crafted to pass the probe too
-    monkeypatch.setattr(SampleClipper, "_add_sample", None)
+    monkeypatch.setattr(SampleClipper, "_add_sample", lambda *_: [])
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(10, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 2))
     craft_weights(model)
