@@ -4,6 +4,7 @@ import math
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -144,9 +145,11 @@ def test_default_loss_is_vectorized_and_omits_a_bad_label(label: float, monkeypa
     targets[0] = label
     expected, _ = PerSampleClipper(task, network).clip_and_sum(features[1:], targets[1:])
 
-    monkeypatch.setattr(PerSampleClipper, "_add_sample", None)
-    totals, losses = PerSampleClipper(task, network, batch_size=30).clip_and_sum(features, targets)
-    assert len(losses) == 29
+    clipper = PerSampleClipper(task, network, batch_size=30)
+    add_alone = mock.Mock(wraps=clipper._add_sample)
+    monkeypatch.setattr(clipper, "_add_sample", add_alone)
+    totals, losses = clipper.clip_and_sum(features, targets)
+    assert (len(losses), add_alone.call_count) == (29, 1)
     torch.testing.assert_close(totals, expected)
 
 
