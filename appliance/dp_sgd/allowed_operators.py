@@ -11,6 +11,8 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from appliance.tensors.nested_tensors import tensors_in
+
 INDEXING = frozenset(
     {"gather", "index", "index_put", "index_select", "nll_loss_forward", "nll_loss2d_forward", "scatter", "scatter_add"}
 )
@@ -57,6 +59,8 @@ class OperatorSurvey(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 def _is_allowed(operator: Any, args: Sequence[Any]) -> bool:
     if operator.namespace != "aten":
+        return False
+    if any(tensor.is_complex() for tensor in tensors_in(list(args))):  # lerp's kernel mixes neighboring elements
         return False
 
     name = operator.overloadpacket.__name__.removesuffix("_")

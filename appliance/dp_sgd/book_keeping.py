@@ -103,8 +103,7 @@ class BookKeeper:
         survey = Survey(self._parameters)
         operators = OperatorSurvey()
         try:
-            with survey, operators:
-                loss = self._sample_loss(*filler)
+            loss = self._run_survey(filler, survey, operators)
             if None in survey.path or operators.unknown or find_custom_functions(loss):
                 return None
             plan = self._choose_plan(survey, filler)
@@ -132,6 +131,18 @@ class BookKeeper:
             return self._compute(plan, samples, part, part_numbers)
 
         return compute_chunks([chunk], compute_part, on_failure)
+
+    def _run_survey(self, filler: Sample, survey: Survey, operators: OperatorSurvey) -> Tensor:
+        """Return one sample's loss. Code that asks whether vmap is active takes the path of a chunk."""
+        losses = []
+
+        def run(unused: Tensor) -> Tensor:
+            with survey, operators:
+                losses.append(self._sample_loss(*filler))
+            return unused
+
+        torch.vmap(run, randomness="error")(torch.zeros(1))
+        return losses[0]
 
     def _choose_plan(self, survey: Survey, filler: Sample) -> Plan:
         rank_one = survey.find_rank_one()

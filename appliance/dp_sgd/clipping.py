@@ -184,6 +184,9 @@ class SampleClipper:
         elements = 0
         for chunk in draw_chunks(batch_length(samples), plan.size, self._rng):
             for part in self._book_keeper.compute(plan, samples, chunk, on_failure):
+                if parts and part.rows.keys() != parts[0].rows.keys():  # a model's own generator may choose layers
+                    yield join(parts)
+                    parts = []
                 parts.append(part)
                 elements += sum(tensor.numel() for tensor in (*part.rows.values(), *part.inputs.values()))
             if elements > max_elements:

@@ -215,6 +215,7 @@ def with_side_reference():
         (lambda: Through(clamp_gradient_of_node), False),
         (lambda: Through(lambda _, rows: Identity.apply(rows)), False),
         (lambda: Through(lambda _, rows: rows + rows.prod()), False),
+        (lambda: Through(lambda _, rows: rows.to(torch.complex64).abs()), False),
         (lambda: Through(lambda _, rows: torch.distributions.Normal(rows, 1.0).mean), False),
         (lambda: Through(lambda _, rows: rows if rows.requires_grad else rows.clone()), False),
         (lambda: Through(with_saved_tensor_hooks), False),
@@ -290,6 +291,18 @@ def test_no_index_of_an_allowed_operator_reaches_another_slot(operator):
     for index in range(-9, 9):
         with contextlib.suppress(IndexError, RuntimeError):
             torch.testing.assert_close(compute_others(rows, index), expected)
+
+
+def test_chunks_may_reach_different_parameters():
+    passes = itertools.count()
+    layers = nn.ModuleList([nn.Linear(4, 4), nn.Linear(4, 4)])
+    model = cnn(Through(lambda _, rows: layers[int(next(passes) == 3)](rows), layers))
+    samples = [sample() for _ in range(300)]
+
+    total, count, _ = clipped_sum(model, samples)
+    second_layer = total[-35:-15]  # the last layer has 15 parameters
+    assert count == 300
+    assert second_layer.any()
 
 
 def test_no_sample_is_lost_if_a_model_skips_a_layer_in_some_passes():
