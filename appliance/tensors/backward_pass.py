@@ -12,11 +12,17 @@ Gradients = Sequence[Tensor | None]
 
 _COMPILED = "CompiledFunctionBackward"
 """The node of ``torch.compile``. All parameters that it uses are its inputs."""
+_ZERO_PADDING = 0
 
 
 def compute_gradients(loss: Tensor, parameters: Sequence[Tensor]) -> Gradients:
-    """Return each parameter's gradient, or None if the loss does not depend on it."""
-    functions = find_custom_functions(loss)
+    """Return each parameter's gradient, or None if the loss does not depend on it.
+
+    Raises ValueError for a graph on whose backward pass PyTorch would crash.
+    """
+    nodes = _find_nodes(loss)
+    _require_finite_grids(nodes)
+    functions = _name_custom_functions(nodes)
     if all(function == _COMPILED for function in functions):
         # Unlike backward(), this skips the graphs of other tensors, such as a teacher's or precomputed features'.
         return torch.autograd.grad(loss, parameters, allow_unused=True)
@@ -37,6 +43,23 @@ def _clear_gradients(parameters: Sequence[Tensor]) -> None:
 
 def find_custom_functions(loss: Tensor) -> set[str]:
     """Return the names of the graph's ``autograd.Function`` nodes, whose backward pass may reach further parameters."""
+    return _name_custom_functions(_find_nodes(loss))
+
+
+def _name_custom_functions(nodes: set[Any]) -> set[str]:
+    return {type(node).__name__ for node in nodes if isinstance(node, BackwardCFunction)}
+
+
+def _require_finite_grids(nodes: set[Any]) -> None:
+    """A crash would tell the other sites that a sample exists, and was drawn."""
+    for node in nodes:
+        if not type(node).__name__.startswith("GridSampler"):
+            continue
+        if node._saved_padding_mode != _ZERO_PADDING and not node._saved_grid.isfinite().all():
+            raise ValueError("the grid of grid_sample is not finite")
+
+
+def _find_nodes(loss: Tensor) -> set[Any]:
     pending: list[Any] = [loss.grad_fn]
     seen = set()
     while pending:
@@ -44,4 +67,4 @@ def find_custom_functions(loss: Tensor) -> set[str]:
         if node is not None and node not in seen:
             seen.add(node)
             pending += [child for child, _ in node.next_functions]
-    return {type(node).__name__ for node in seen if isinstance(node, BackwardCFunction)}
+    return seen

@@ -266,6 +266,17 @@ def test_error_that_the_model_catches_affects_only_its_own_sample():
     torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.parametrize("padding", ["border", "reflection"])
+def test_sample_with_nan_in_a_grid_is_omitted_and_crashes_nothing(padding):
+    def warp(module, images):
+        grid = module.layer(images.permute(0, 2, 3, 1))
+        return nn.functional.grid_sample(torch.ones(1, 2, 6, 6), grid, padding_mode=padding, align_corners=False)
+
+    model = nn.Sequential(Through(warp, nn.Linear(2, 2)), *cnn())
+    _, count, _ = clipped_sum(model, [sample(), sample(torch.nan), sample()])
+    assert count == 2
+
+
 INDEXED = {
     "gather": lambda row, index: row.gather(0, index),
     "index": lambda row, index: row[index],
