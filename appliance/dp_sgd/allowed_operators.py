@@ -40,7 +40,7 @@ _READS_A_VALUE = "_local_scalar_dense"  # vmap raises an error if the value is a
 _ALLOWED = INDEXING.union(*map(str.split, (_CREATION, _LAYOUT, _REDUCTIONS, _LAYERS, _LOSSES, _READS_A_VALUE)))
 
 
-class OperatorSurvey(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class OperatorSurvey(TorchDispatchMode):  # type: ignore[no-untyped-call]  # PyTorch has no annotations there
     """Observes the forward pass of one sample.
 
     Attributes:
@@ -48,7 +48,7 @@ class OperatorSurvey(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()  # type: ignore[no-untyped-call]  # PyTorch has no annotations there
         self.unknown: set[str] = set()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

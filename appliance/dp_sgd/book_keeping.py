@@ -235,7 +235,7 @@ class BookKeeper:
             with substitution:
                 loss = self._sample_loss(*sample)
             if substitution.path != plan.path:
-                raise NotImplementedError("the model has taken another path than for the synthetic sample")
+                raise RuntimeError("the model has taken another path than for the synthetic sample")
             return loss.reshape(()), substitution.inputs
 
         with disable_saved_tensors_hooks("such a hook would see the activations of all slots"):

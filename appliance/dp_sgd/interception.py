@@ -1,6 +1,7 @@
 """Intercepts a model's calls of PyTorch: to survey them for one sample, and to give each slot its own parameters."""
 
 import math
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 from appliance.dp_sgd.dropout import WITH_DROPOUT
 
 _LAYERS = (functional.linear, functional.conv1d, functional.conv2d, functional.conv3d)
-_READ_GRAD_FN = Tensor.grad_fn.__get__  # type: ignore[union-attr]
+_READ_GRAD_FN = Tensor.grad_fn.__get__  # type: ignore[union-attr]  # on the class, it is a descriptor
 
 RankOne = Mapping[int, int | None]
 """The weights whose only use is in a linear layer that gets one vector, so that their gradient is an outer product.
@@ -22,7 +23,7 @@ Each one's index maps to that of the layer's bias, if the bias is trainable and 
 """
 
 
-class _Recorder(TorchFunctionMode):
+class _Recorder(TorchFunctionMode, ABC):
     """Records a forward pass's path.
 
     Attributes:
@@ -44,8 +45,9 @@ class _Recorder(TorchFunctionMode):
             self.path.append(None)
             raise
 
+    @abstractmethod
     def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        raise NotImplementedError
+        """Run one intercepted call, and return its result."""
 
 
 class Survey(_Recorder):

@@ -232,6 +232,13 @@ def test_vmap_is_used_only_where_it_gives_the_sum_of_single_samples(make_layer, 
     torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
 
 
+def test_global_gradient_hook_makes_samples_run_alone():
+    with nn.modules.module.register_module_full_backward_hook(lambda *_: None):
+        model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
+        keeper = book_keeping.BookKeeper(model, None, ModuleSnapshot(model), batch_size=64)
+        assert keeper.plan((torch.rand(1, 8), torch.tensor([0]))) is None
+
+
 def widen_range(module, rows):
     with torch.no_grad():
         module.layer.bias.clamp_(min=rows.abs().amax(0))
