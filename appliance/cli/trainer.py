@@ -73,7 +73,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     The trainer reads the data. It needs neither network access nor keys.
     """
     os.nice(NICENESS)
-    # Every mini-batch allocates its gradients anew. With huge pages, PyTorch spends far less time in page faults.
+    # Every mini-batch allocates its gradients again. With huge pages, PyTorch spends far less time in page faults.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
     configs = [load(file) for file in files]

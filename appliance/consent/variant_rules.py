@@ -115,7 +115,7 @@ def find_original_error(study: Study) -> str:
     if not is_training or not (study.task.is_built_in or has_arguments(study)):
         return "only a training with a built-in task, or with a bundled script that has arguments, can have variants"
     if study.amends:
-        return "it is amended, and a variant would begin anew"
+        return "it is amended, and a variant would start over"
     if not study.privacy.sites:
         return "it lacks privacy.sites, which study new --all-sites writes"
     if has_arguments(study) and study.privacy.epsilon is not None:

@@ -30,7 +30,7 @@ class Amends(Section, frozen=True):
     Attributes:
         revision: the number of the revision. The study as it was started is revision 1.
         first, previous: the digests of the study as it was started, and of the revision that this one replaces.
-        reset: the objects of a script's ``keep`` that begin anew, instead of continuing from their kept state.
+        reset: the objects of a script's ``keep`` that start over, instead of continuing from their kept state.
     """
 
     revision: Annotated[int, Meta(ge=2, le=1000)]

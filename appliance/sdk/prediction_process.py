@@ -1,6 +1,6 @@
 """Keeps the process of ``model predict`` between the calls of ``Node``, because importing PyTorch takes seconds.
 
-Each call runs the whole command, so it reads the configuration, asks the node and chooses its sandbox anew.
+Each call runs the whole command, so it reads the configuration, asks the node and chooses its sandbox again.
 """
 
 import atexit

@@ -97,7 +97,7 @@ class Summing:
             self._keep(arrays)
             _submit(self._node, order, contribution.encode())
         elif transcript is not None and len(transcript.sums) < arrays.number:
-            raise OperatorError(f"the study {self._study} has begun its sums anew", remedy="start this script again")
+            raise OperatorError(f"the study {self._study} has restarted its sums", remedy="start this script again")
 
     def _require_unfinished(self) -> None:
         states = self._node.site_info()["studies"] or {}

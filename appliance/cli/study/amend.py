@@ -109,7 +109,7 @@ class _Changes:
     "--reset",
     metavar="OBJECT",
     multiple=True,
-    help="An object of the script's keep that begins anew. The command names any whose state can't continue.",
+    help="An object of the script's keep that starts over. The command names any whose state can't continue.",
 )
 @click.option("--bundle", metavar="DIR", type=FILE, help="The directory of the code.  [default: that of SCRIPT]")
 @click.option("--include", metavar="PATTERN", multiple=True, help="Also send these new files. Repeat for several.")

@@ -30,9 +30,9 @@ def describe_changes(before: Study, after: Study) -> list[Topic]:
 def describe_effect(before: Study, after: Study) -> str:
     text = "The study continues from its latest model, with each site's kept state. No privacy setting changes."
     if changes_code(before, after):
-        text += " The best model is then chosen anew, because the metrics may differ."
+        text += " The best model is then chosen again, because the metrics may differ."
     elif before.privacy.sites != after.privacy.sites:
-        text += " The best model may then be chosen anew, because other sites validate."
+        text += " The best model may then be chosen again, because other sites validate."
     return text
 
 

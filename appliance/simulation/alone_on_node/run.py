@@ -107,7 +107,7 @@ class AloneRun:
         data = self._open_data()
         model = self._restore()
 
-        # The script begins anew, instead of continuing the state of an earlier revision.
+        # The script starts over, instead of continuing the state of an earlier revision.
         study = replace(order.study, amends=UNSET)
         site = ConfinedSite(
             study,

@@ -55,7 +55,7 @@ class Continuation:
 
     Attributes:
         fresh: the indexes of the objects that are as the script has built them.
-        misfits: the objects that begin anew, although the amendment does not reset them.
+        misfits: the objects that start over, although the amendment does not reset them.
         unverified: the objects that may have kept an old hyperparameter, because release 0.8 has stored their state.
     """
 
@@ -71,13 +71,13 @@ class Continuation:
         raise OperatorError(
             "; ".join(misfit.text for misfit in self.misfits),
             kind=STATE_MISFIT,
-            remedy=f"to let that begin anew, amend the study with {options}",
+            remedy=f"to let that start over, amend the study with {options}",
         )
 
     def add_notices(self, notices: Notices) -> None:
         if self.misfits:
             causes = "; ".join(misfit.text for misfit in self.misfits)
-            notices.add("state-reset", f"{causes}. That begins anew at this site")
+            notices.add("state-reset", f"{causes}. That starts over at this site")
         if self.unverified:
             notices.add(
                 "state-unverified",

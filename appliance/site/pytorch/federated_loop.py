@@ -449,7 +449,7 @@ class FederatedLoop:
             self._notices.add(
                 "state-lost",
                 f"this site has no kept state from before round {round_.number}, so the objects of keep and the "
-                "tensors of local= begin anew. If it has trained before, a restore or study files has removed it",
+                "tensors of local= start over. If it has trained before, a restore or study files has removed it",
             )
 
     def _catch_up(self, round_: Round, saved_round: int) -> None:

@@ -18,7 +18,7 @@ class Revision(Struct, frozen=True, kw_only=True):
     Attributes:
         key: names the revision in the files of the kept state. It is empty for the first revision.
         previous: the key of the revision that this one has replaced; None for the first revision.
-        reset: the names of the objects that begin anew with this revision.
+        reset: the names of the objects that start over with this revision.
     """
 
     key: str = ""
