@@ -53,9 +53,10 @@ def _name_custom_functions(nodes: set[Any]) -> set[str]:
 def _require_finite_grids(nodes: set[Any]) -> None:
     """A crash would tell the other sites that a sample exists, and was drawn."""
     for node in nodes:
-        if not type(node).__name__.startswith("GridSampler"):
+        if not type(node).__name__.startswith("GridSampler") or node._saved_padding_mode == _ZERO_PADDING:
             continue
-        if node._saved_padding_mode != _ZERO_PADDING and not node._saved_grid.isfinite().all():
+        grid = node._saved_grid
+        if grid.is_cpu and not grid.isfinite().all():
             raise ValueError("the grid of grid_sample is not finite")
 
 
