@@ -184,7 +184,7 @@ class SampleClipper:
         elements = 0
         for chunk in draw_chunks(batch_length(samples), plan.size, self._rng):
             for part in self._book_keeper.compute(plan, samples, chunk, on_failure):
-                if parts and part.rows.keys() != parts[0].rows.keys():  # a model's own generator may choose layers
+                if parts and _layout(part) != _layout(parts[0]):  # a model's own generator may choose layers
                     yield join(parts)
                     parts = []
                 parts.append(part)
@@ -260,6 +260,11 @@ class SampleClipper:
         self.omitted += 1
         if self.first_error is None:
             self.first_error = error
+
+
+def _layout(gradients: SampleGradients) -> tuple[list[int], list[int]]:
+    """Return the parameters that a chunk has reached, in the order in which ``join`` pairs their tensors."""
+    return list(gradients.rows), list(gradients.inputs)
 
 
 def require_one_device(model: nn.Module) -> None:

@@ -27,7 +27,7 @@ class _Recorder(TorchFunctionMode, ABC):
     """Records a forward pass's path.
 
     Attributes:
-        path: the names of its calls, with None for an error, which the model may have caught, and for a gradient hook.
+        path: the names of its calls, with None for an error, a gradient hook and a custom autograd function.
     """
 
     def __init__(self) -> None:
@@ -37,6 +37,8 @@ class _Recorder(TorchFunctionMode, ABC):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is Tensor.register_hook or func == _READ_GRAD_FN:
             self.path.append(None)  # vmap would skip a hook
+        elif func.__name__ == "custom_function_call":
+            self.path.append(None)  # its own rule for vmap may mix the slots
         elif func.__name__ != "__get__":
             self.path.append(func.__name__)
         try:

@@ -1,5 +1,7 @@
 """The gradients of a loss, also through reentrant gradient checkpoints."""
 
+import contextlib
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,17 +14,25 @@ Gradients = Sequence[Tensor | None]
 
 _COMPILED = "CompiledFunctionBackward"
 """The node of ``torch.compile``. All parameters that it uses are its inputs."""
+_BILINEAR = 0
 _ZERO_PADDING = 0
+_MAX_COORDINATE = 1e30
+"""Times an image's size, it still fits in a float32."""
 
 
 def compute_gradients(loss: Tensor, parameters: Sequence[Tensor]) -> Gradients:
     """Return each parameter's gradient, or None if the loss does not depend on it.
 
-    Raises ValueError for a graph on whose backward pass PyTorch would crash.
+    Raises ValueError for a grid of ``grid_sample`` that is huge or not finite, on which PyTorch can crash.
     """
     nodes = _find_nodes(loss)
-    _require_finite_grids(nodes)
-    functions = _name_custom_functions(nodes)
+    with contextlib.ExitStack() as hooks:
+        for node in filter(_may_crash, nodes):
+            hooks.enter_context(node.register_prehook(functools.partial(_require_bounded_grid, node)))
+        return _backpropagate(loss, parameters, _name_custom_functions(nodes))
+
+
+def _backpropagate(loss: Tensor, parameters: Sequence[Tensor], functions: set[str]) -> Gradients:
     if all(function == _COMPILED for function in functions):
         # Unlike backward(), this skips the graphs of other tensors, such as a teacher's or precomputed features'.
         return torch.autograd.grad(loss, parameters, allow_unused=True)
@@ -50,14 +60,19 @@ def _name_custom_functions(nodes: set[Any]) -> set[str]:
     return {type(node).__name__ for node in nodes if isinstance(node, BackwardCFunction)}
 
 
-def _require_finite_grids(nodes: set[Any]) -> None:
-    """A crash would tell the other sites that a sample exists, and was drawn."""
-    for node in nodes:
-        if not type(node).__name__.startswith("GridSampler") or node._saved_padding_mode == _ZERO_PADDING:
-            continue
-        grid = node._saved_grid
-        if grid.is_cpu and not grid.isfinite().all():
-            raise ValueError("the grid of grid_sample is not finite")
+def _may_crash(node: Any) -> bool:
+    if type(node).__name__ != "GridSampler2DBackward0":
+        return False
+    is_affected = node._saved_interpolation_mode == _BILINEAR and node._saved_padding_mode != _ZERO_PADDING
+    # Reading a checkpointed grid would repeat the forward pass.
+    return bool(is_affected and getattr(node._raw_saved_grid, "unpack_hook", None) is None)
+
+
+def _require_bounded_grid(node: Any, _: object) -> None:
+    """In private training, a crash would tell the other sites that a sample exists, and was drawn."""
+    grid = node._saved_grid
+    if grid.is_cpu and not (grid.float().abs() < _MAX_COORDINATE).all():
+        raise ValueError("the grid of grid_sample is huge or not finite")
 
 
 def _find_nodes(loss: Tensor) -> set[Any]:

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from appliance.common.errors import OperatorError
 from appliance.dp_sgd import book_keeping
@@ -15,6 +16,7 @@ from appliance.dp_sgd.allowed_operators import INDEXING
 from appliance.dp_sgd.clipping import MAX_GRAD_NORM, SampleClipper
 from appliance.dp_sgd.epoch import EpochPlan, UnitReader, train_epoch
 from appliance.dp_sgd.secure_random import SecureRandom
+from appliance.tensors.backward_pass import compute_gradients
 from appliance.tensors.module_snapshot import ModuleSnapshot
 from tests.unit.dp_sgd.crafted import coupled_random
 
@@ -214,6 +216,7 @@ def with_side_reference():
         (lambda: Through(clamp_gradient), False),
         (lambda: Through(clamp_gradient_of_node), False),
         (lambda: Through(lambda _, rows: Identity.apply(rows)), False),
+        (lambda: Through(lambda _, rows: rows + Identity.apply(rows.detach())), False),
         (lambda: Through(lambda _, rows: rows + rows.prod()), False),
         (lambda: Through(lambda _, rows: rows.to(torch.complex64).abs()), False),
         (lambda: Through(lambda _, rows: torch.distributions.Normal(rows, 1.0).mean), False),
@@ -273,15 +276,41 @@ def test_error_that_the_model_catches_affects_only_its_own_sample():
     torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.parametrize("padding", ["border", "reflection"])
-def test_sample_with_nan_in_a_grid_is_omitted_and_crashes_nothing(padding):
+@pytest.mark.parametrize(("padding", "value"), [("border", torch.nan), ("reflection", torch.nan), ("reflection", 3e38)])
+def test_sample_with_a_bad_grid_is_omitted_and_crashes_nothing(padding, value):
     def warp(module, images):
         grid = module.layer(images.permute(0, 2, 3, 1))
         return nn.functional.grid_sample(torch.ones(1, 2, 6, 6), grid, padding_mode=padding, align_corners=False)
 
     model = nn.Sequential(Through(warp, nn.Linear(2, 2)), *cnn())
-    _, count, _ = clipped_sum(model, [sample(), sample(torch.nan), sample()])
+    nn.init.eye_(model[0].layer.weight)
+    _, count, _ = clipped_sum(model, [sample(), sample(value), sample()])
     assert count == 2
+
+
+def test_check_of_grids_repeats_no_checkpointed_pass():
+    passes = []
+
+    def warp(grid):
+        passes.append(None)
+        return nn.functional.grid_sample(torch.rand(1, 2, 6, 6), grid, padding_mode="border", align_corners=False)
+
+    grid = torch.rand(1, 3, 3, 2, requires_grad=True)
+    compute_gradients(checkpoint(warp, grid, use_reentrant=False).sum(), [grid])
+    assert len(passes) == 2
+
+
+def test_chunks_may_call_layers_in_another_order():
+    passes = itertools.count()
+
+    def run_both(module, rows):
+        layers = reversed(module.layer) if next(passes) == 3 else module.layer
+        return sum(layer(rows[:, : layer.in_features]) for layer in layers)
+
+    model = cnn(Through(run_both, nn.ModuleList([nn.Linear(4, 4), nn.Linear(2, 4)])))
+    samples = [sample() for _ in range(300)]
+    total, _, _ = clipped_sum(model, samples)
+    torch.testing.assert_close(total, clipped_sum(model, samples, batch_size=1)[0], rtol=1e-3, atol=1e-3)
 
 
 INDEXED = {
