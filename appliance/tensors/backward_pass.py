@@ -64,8 +64,10 @@ def _may_crash(node: Any) -> bool:
     if type(node).__name__ != "GridSampler2DBackward0":
         return False
     is_affected = node._saved_interpolation_mode == _BILINEAR and node._saved_padding_mode != _ZERO_PADDING
-    # Reading a checkpointed grid would repeat the forward pass.
-    return bool(is_affected and getattr(node._raw_saved_grid, "unpack_hook", None) is None)
+    # A checkpointed grid can be read only once, and PyTorch 2.5 does not say whether a grid is checkpointed.
+    saved = node._raw_saved_grid
+    is_readable = hasattr(saved, "unpack_hook") and saved.unpack_hook is None
+    return bool(is_affected and is_readable)
 
 
 def _require_bounded_grid(node: Any, _: object) -> None:
