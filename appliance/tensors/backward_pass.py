@@ -64,10 +64,19 @@ def _may_crash(node: Any) -> bool:
     if type(node).__name__ != "GridSampler2DBackward0":
         return False
     is_affected = node._saved_interpolation_mode == _BILINEAR and node._saved_padding_mode != _ZERO_PADDING
-    # A checkpointed grid can be read only once, and PyTorch 2.5 does not say whether a grid is checkpointed.
-    saved = node._raw_saved_grid
-    is_readable = hasattr(saved, "unpack_hook") and saved.unpack_hook is None
-    return bool(is_affected and is_readable)
+    return bool(is_affected and not _has_hooks(node._raw_saved_grid))
+
+
+def _has_hooks(saved: Any) -> bool:
+    """Return whether a saved tensor has hooks, as in a checkpoint. Then only the backward pass may read it."""
+    if hasattr(saved, "unpack_hook"):
+        return saved.unpack_hook is not None
+
+    try:  # PyTorch 2.5 shows it only by refusing further hooks
+        saved.register_hooks(Tensor.detach, lambda tensor: tensor)
+    except RuntimeError:
+        return True
+    return False
 
 
 def _require_bounded_grid(node: Any, _: object) -> None:
