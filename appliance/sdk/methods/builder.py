@@ -170,20 +170,27 @@ def _undescribed_task(text: str) -> Methods:
 
 def _digests(details: StudyDetails) -> Iterator[Fact]:
     task = details.study.task
-    yield "Study", details.digest
-    if len(details.revisions) > 1:
+    is_amended = len(details.revisions) > 1
+    if is_amended:
         yield from revision_digests(details.revisions)
+    else:
+        yield "Study", details.digest
     if details.initial_model is not None and details.study.kind.has_model:
         yield "Initial model", details.initial_model
     if details.source_model is not None:
         yield "Model of the earlier study, from which the initial model was made", details.source_model
 
-    if task.code_digest:
-        yield "Code", task.code_digest
-    elif task.is_built_in:
-        yield "Code", "built into p2pfl-node"
-    else:
-        yield "Code", "not recorded; each site runs its own copy"
+    revisions_name_code = is_amended and task.bundle is not None
+    if not revisions_name_code:
+        yield "Code", _describe_code(details.study)
 
     for name, digest in task.files.items():
         yield f"File {name}", digest
+
+
+def _describe_code(study: Study) -> str:
+    if study.task.code_digest:
+        return study.task.code_digest
+    if study.task.is_built_in:
+        return "built into p2pfl-node"
+    return "not recorded; each site runs its own copy"

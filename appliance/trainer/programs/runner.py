@@ -290,7 +290,7 @@ class ProgramRunner:
         study = own.study
         log_hint = f"its output is in {workspace_path(self.directory, study) / LOG_FILE}"
         if problem == _YIELDED:
-            log.info("study %s: its script has yielded to another study, and continues from its state", study.name)
+            log.info("study %s: its script has yielded to other work, and continues from its state", study.name)
             report_script(site, study, "yielded", problem)
             return
 

@@ -118,7 +118,9 @@ def test_methods_of_an_amended_script_have_the_rounds_the_arguments_and_the_code
     model = dict(methods.model)
     assert all(part in model["Revision 1"] for part in ("1 to 4", "--lr 0.1"))
     assert all(part in model["Revision 2"] for part in ("5 to 7", "--lr 0.5"))
-    assert {first.digest, second.digest, first.task.bundle, second.task.bundle} <= set(dict(methods.digests).values())
+    digests = [digest for _, digest in methods.digests]
+    for digest in (first.digest, second.digest, first.task.bundle, second.task.bundle):
+        assert digests.count(digest) == 1
     assert all(part in summarize_revisions(revisions)[2] for part in ("code", "arguments"))
 
 
