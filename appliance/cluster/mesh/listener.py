@@ -284,6 +284,7 @@ class TlsAcceptor:
         task.add_done_callback(self._handshakes.discard)
 
     async def _handshake(self, sock: socket.socket, connection: Connection) -> None:
+        started_at = self._clock()
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: connection,
@@ -294,9 +295,12 @@ class TlsAcceptor:
                 ssl_shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
             )
         except OSError as error:
-            if not connection.is_closed:
+            is_tls_error = isinstance(error, ssl.SSLError)
+            # A member that shuts down disconnects at once, and so does a load balancer's check.
+            has_stalled = self._clock() - started_at > AUTH_TIMEOUT_S / 2
+            if not connection.is_closed and (is_tls_error or has_stalled):
                 reason = f"the TLS handshake failed ({_describe_handshake_error(error)})"
-                remedy = "" if isinstance(error, ssl.SSLError) else _STALLED_HANDSHAKE_REMEDY
+                remedy = "" if is_tls_error else _STALLED_HANDSHAKE_REMEDY
                 self._fault_log.warn(UNAUTHENTICATED, reason, connection.source, remedy)
         finally:
             if not connection.is_established:

@@ -43,6 +43,20 @@ async def test_unauthenticated_connections_have_lower_cap_per_address(
         assert connections[-1].is_open
 
 
+@pytest.mark.parametrize(("delay_s", "warnings"), [(0.0, 0), (3.0, 1)])
+async def test_client_that_disconnects_is_logged_only_if_its_handshake_has_stalled(
+    cluster, monkeypatch, caplog, delay_s, warnings
+):
+    async with cluster.mesh("node0") as mesh:
+        accepting = mesh._server._acceptor
+        with socket.create_connection(("127.0.0.1", port(cluster))):
+            await until(lambda: accepting._handshakes)
+            clock = accepting._clock
+            monkeypatch.setattr(accepting, "_clock", lambda: clock() + delay_s)
+        await until(lambda: not accepting._handshakes)
+    assert count_logged(caplog, "unauthenticated clients") == warnings
+
+
 async def test_incomplete_handshake_times_out(
     cluster: LoopbackCluster,
     connections: list[RawConnection],
