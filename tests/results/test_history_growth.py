@@ -12,6 +12,7 @@ from appliance.node.api.console import POLL_INTERVAL_S, EventFeed, Subscription
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.node_interface import BackendSlot
 from appliance.node.api.study_review import encode_review
+from appliance.node.status import study_events
 from appliance.protocol.settings import Privacy, Rounds
 from tests.results.workloads import copy_studies, idle_cluster
 from tests.simulated.virtual.analyses import analysis
@@ -125,7 +126,9 @@ async def _count_work(folder, copies):
 
 @pytest.fixture(scope="module")
 def counts(tmp_path_factory):
-    return [run_on_virtual_time(_count_work(tmp_path_factory.mktemp("nodes"), copies)) for copies in (1, COPIES)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(study_events, "OUTCOME_DURATION_S", 0.0)  # the copies stand for studies that ended long ago
+        return [run_on_virtual_time(_count_work(tmp_path_factory.mktemp("nodes"), copies)) for copies in (1, COPIES)]
 
 
 @pytest.mark.release
