@@ -57,7 +57,7 @@ def fetch_summary(api: NodeApi, view: StudyView) -> ResultSummary:
 
     if view.is_without_metrics:
         raise OperatorError(
-            f"the study {view.name} has no figures, because its script reports no metrics",
+            f"the study {view.name} has no figures, because its script shares no metrics",
             remedy="for its model, run",
             command=[PROGRAM, "model", "export", "latest", "--study", view.name, "--out", f"{view.name}.safetensors"],
         )
