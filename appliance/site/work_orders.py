@@ -117,6 +117,7 @@ class WorkOrder(Struct, frozen=True):
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
+        is_rollback: set if a rollback has restored ``base``. Its digest can't tell, since a round may change nothing.
         is_summing: set in the site API if the order belongs to the sums of the study's script (``SummingStudy``).
         totals: with ``first``, the digest of the transcript that ``federated_sum`` reads.
         protocol: always this release's protocol version. The site API documents it.
@@ -145,6 +146,7 @@ class WorkOrder(Struct, frozen=True):
     variant_of: Digest | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
+    is_rollback: bool | UnsetType = UNSET
     is_summing: bool | UnsetType = UNSET
     totals: Digest | UnsetType = UNSET
     protocol: int = PROTOCOL_VERSION
@@ -210,12 +212,14 @@ class FinalModel(Struct, frozen=True):
     Attributes:
         started_at: that of the study's work orders.
         study: the digest of the revision with which the study has finished.
+        is_rollback: whether a rollback has restored the model.
     """
 
     digest: Digest
     started_at: float
     trained_rounds: int
     study: Digest | None = None
+    is_rollback: bool = False
 
 
 class ProgramAdvance(Struct, frozen=True):

@@ -53,6 +53,7 @@ def build_work_order(
         min_updates=min_updates,
         origins=find_site_origins(studies.by_name, state, site),
         keeps_cohort=keeps_cohort(studies.by_name, state) or UNSET,
+        is_rollback=state.lineage.ends_with_rollback or UNSET,
         has_trained=may_have_trained(state, site, ignored=_find_row_counts(state)),
         variant_of=UNSET if original is None else original.digest,
     )

@@ -184,7 +184,8 @@ class FederatedLoop:
                 shutil.rmtree(earlier, ignore_errors=True)
 
         store = KeptStateStore(directory, self._kept, round_.revision)
-        store.follow_rollback(round_.base, before=round_.number if round_.trains else math.inf)
+        if round_.is_rollback:
+            store.follow_rollback(round_.base, before=round_.number if round_.trains else math.inf)
         return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:

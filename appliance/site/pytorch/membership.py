@@ -74,6 +74,7 @@ class Round(Struct, frozen=True, kw_only=True):
         run: tells this run of the study at this site from all others.
         number: ``Work.study_round``.
         base: the digest of the work's global model, if it has one.
+        is_rollback: whether a rollback has restored that model.
         trains: whether the work is more than an evaluation.
         is_preliminary: whether the work precedes the training rounds, and not every site may get it.
         epochs, last: the study's ``training.epochs`` and ``rounds.last``.
@@ -90,6 +91,7 @@ class Round(Struct, frozen=True, kw_only=True):
     last: int | None
     script: ScriptMetadata | None
     base: str = ""
+    is_rollback: bool = False
     revision: Revision = Revision()
     tries_amendment: bool = False
 
@@ -105,6 +107,7 @@ class Round(Struct, frozen=True, kw_only=True):
             run=f"{work.site}-{work.order['started_at']}",
             number=work.study_round,
             base=work.base or "",
+            is_rollback=work.order.get("is_rollback", False),
             trains=bool(work.epochs),
             is_preliminary=work.kind in (INITIAL_MODEL, STATISTICS_ROUND),
             epochs=work.study["training"]["epochs"],

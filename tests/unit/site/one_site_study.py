@@ -42,6 +42,8 @@ class OneSiteStudy:
         self._folder = folder
         self.assignment = None
         self.models = {}
+        self.restored = None
+        """The model that a rollback has restored."""
         self._rounds = rounds
         self._order_fields = order or {}
 
@@ -104,6 +106,8 @@ class OneSiteStudy:
         """Return the submitted weights; None if the test has paused the work."""
         digest = base and self.node.models.put(base)
         order = WorkOrder(kind, 1, digest, self.study, study_round=round_, site="a", started_at=1.5 if base else 0.0)
+        if base is not None and base is self.restored:
+            order = replace(order, is_rollback=True)
         self.assignment = self.node.assign(replace(order, **self._order_fields))
         result = self.node.wait_for_result(self.assignment)
         assert self.assignment.ending != "stop"

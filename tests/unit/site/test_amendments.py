@@ -275,7 +275,7 @@ def test_rollback_to_the_base_of_an_amendment_restores_the_kept_state(tmp_path, 
         study.study = study.first
     train(study, 4, lr=0.1 if case == "withdrawal first" else 9.0, epochs=6)
 
-    study.models[4] = study.models[2]
+    study.models[4] = study.restored = study.models[2]
     if case == "rollback first":
         train(study, 5, lr=9.0, epochs=6)
         del study.models[5]
@@ -283,6 +283,18 @@ def test_rollback_to_the_base_of_an_amendment_restores_the_kept_state(tmp_path, 
     run = train(study, *rounds, epochs=6)
     assert_same(run, expected)
     assert count_steps(run) == count_steps(expected)
+
+
+def test_first_round_of_an_amendment_keeps_its_state_although_the_model_is_unchanged(study):
+    def pausing(optimizer, length):
+        return lr_scheduler.LambdaLR(optimizer, lambda epoch: float(epoch != 2))
+
+    train(study, 1, 2, schedule=pausing)
+    study.amend()
+    run = train(study, 3, 4, schedule=pausing)
+
+    assert study.models[3] == study.models[2]
+    assert count_steps(run) == run.variables["count"] == 4
 
 
 def test_trial_changes_no_file_and_runs_no_code_after_the_loop(study):
