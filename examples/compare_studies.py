@@ -22,12 +22,6 @@ for name, rate in rates.items():
     if name not in started:
         node.start(study)
 
-# %% The cluster trains one study at a time. Pause the others: a new cluster's first study never ends.
-active = [row["study"] for row in node.studies() if row["state"] in ("training", "waiting")]
-others = [name for name in active if name not in rates]
-for name in others:
-    node.pause(name)
-
 # %% Watch the training
 for name in rates:
     for model in node.watch(name):
@@ -72,7 +66,3 @@ for layer in ("hidden1", "hidden2"):
 logits = weights["output.weight"] @ values + weights["output.bias"]
 prediction = logits.argmax()
 print(f"{best['study']} predicts {prediction}")
-
-# %% Resume the other studies
-for name in others:
-    node.resume(name)

@@ -62,5 +62,5 @@ def test_compare_studies_example_runs(shared_cluster) -> None:
     assert second.startswith("small-steps: version ")
     assert prediction == "large-steps predicts 7"
     status = wait_until(node.status, "a status")
-    expected = {"ann": "training", "small-steps": "finished", "large-steps": "finished"}
+    expected = {"small-steps": "finished", "large-steps": "finished"}
     assert expected.items() <= _states(status).items()
