@@ -108,3 +108,8 @@ def test_trainer_may_map_a_passed_model_but_not_open_the_nodes_files():
     [permissions] = re.findall(rf"allow p2pfl_trainer_t {name}:file (.*);", read_rules())
     assert set(permissions.strip("{}").split()) == {"getattr", "ioctl", "map", "read"}
     assert "allow p2pfl_trainer_t p2pfl_node_t:fd use;" in read_rules()
+
+
+def test_trainer_may_list_the_directories_above_its_state_for_landlocks_rules():
+    [types] = re.findall(r"allow p2pfl_trainer_t \{(.*)\}:dir list_dir_perms", read_rules())
+    assert {"var_t", "var_lib_t"} <= set(types.split())
