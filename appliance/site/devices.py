@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
 from appliance.common.sizes import format_size
@@ -29,7 +30,9 @@ class DeviceWatch:
     def __init__(self) -> None:
         self._model: Any = None
         self._gpus: set[Any] = set()
-        self._optimizer_ids: set[int] = set()
+        self._has_stepped = False
+        self._optimizers: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        """The optimizers that have stepped, by ID. A new one may get the ID of one that was freed."""
         self._requires_gpu = os.environ.get(DEVICE_VARIABLE) == "cuda"
 
     def follow(self, model: Any) -> None:
@@ -43,11 +46,12 @@ class DeviceWatch:
 
         Failing here spares the round, which may take hours on a CPU.
         """
-        if id(optimizer) in self._optimizer_ids:
+        if id(optimizer) in self._optimizers:
             return False
-        is_first = not self._optimizer_ids
+        is_first = not self._has_stepped
         known_gpus = len(self._gpus)
-        self._optimizer_ids.add(id(optimizer))
+        self._has_stepped = True
+        self._optimizers[id(optimizer)] = optimizer
 
         groups = getattr(optimizer, "param_groups", ())
         stepped = [parameter for group in groups for parameter in group["params"]]
@@ -81,7 +85,7 @@ class DeviceWatch:
 
     @property
     def _uses_pytorch(self) -> bool:
-        return self._model is not None or bool(self._optimizer_ids)
+        return self._model is not None or self._has_stepped
 
     def _name_without_gpu(self) -> str:
         if not self._uses_pytorch:

@@ -6,6 +6,7 @@ import torch
 from torch import nn
 
 from appliance.common.errors import ENVIRONMENT_FAILED, OperatorError
+from appliance.site import devices
 from appliance.site.devices import DEVICE_VARIABLE
 from p2pfl_node import Site, federate
 from tests.unit.site.one_site_study import OneSiteStudy
@@ -60,6 +61,19 @@ def test_required_gpu_fails_a_loop_of_site_work_at_its_first_step(tmp_path, monk
     with pytest.raises(OperatorError) as failure, OneSiteStudy(tmp_path, [1]).running() as study:
         train(study)
     assert failure.value.kind == ENVIRONMENT_FAILED
+
+
+def test_optimizer_with_the_id_of_a_freed_one_is_checked_at_its_first_step(monkeypatch):
+    monkeypatch.setenv(DEVICE_VARIABLE, "cuda")
+    monkeypatch.setattr(devices, "_count_gpus", lambda: 1)
+    monkeypatch.setattr(devices, "id", lambda each: 0 if isinstance(each, torch.optim.SGD) else id(each), raising=False)
+    model = nn.Linear(1, 1)
+    watch = devices.DeviceWatch()
+    watch.follow(model)
+
+    watch.on_step(torch.optim.SGD(nn.Linear(1, 1).parameters()))
+    with pytest.raises(OperatorError):
+        watch.on_step(torch.optim.SGD(model.parameters()))
 
 
 def test_required_gpu_leaves_other_libraries_alone(tmp_path, monkeypatch):
