@@ -163,7 +163,8 @@ def test_prepared_script_trains_in_an_environment_that_the_trainer_cannot_write(
     # The files' modes stop the script's write before the policy does, so ask the kernel what that allows.
     contexts = "system_u:system_r:p2pfl_trainer_t:s0 system_u:object_r:p2pfl_prepared_t:s0"
     for kind in ("file", "dir"):
-        allowed = set(guest.run(f"compute_av {contexts} {kind}").split())
+        allowed_text, _, _ = guest.run(f"compute_av {contexts} {kind}").partition("auditdeny")
+        allowed = set(allowed_text.split())
         assert "read" in allowed
         assert not allowed & {"write", "append", "create", "unlink", "rename", "setattr", "add_name"}
     assert guest.run("getenforce") == "Enforcing\n"
