@@ -18,6 +18,7 @@ TrainingTime = Callable[[Random, NodeName], float]
 POLL_INTERVAL_S = 5.0
 DEADLINE_S = 60.0
 """Long enough for the slowest node: an update sent after the aggregator's last call arrives alone, which exposes it."""
+LATENCY_STEP_S = 0.02
 
 
 def equal_speeds(rng: Random, node: NodeName) -> float:
@@ -30,13 +31,19 @@ def unequal_speeds(rng: Random, node: NodeName) -> float:
     return (0.3 + 0.15 * int(node.removeprefix("node"))) * rng.uniform(0.95, 1.05)
 
 
+def _unequal_latency(sender: NodeName, receiver: NodeName) -> float:
+    """Return the added latency between two nodes: node3's link is always slower than node2's."""
+    numbers = (int(node.removeprefix("node")) for node in (sender, receiver))
+    return LATENCY_STEP_S * sum(numbers)
+
+
 @dataclass(frozen=True)
 class Experiment:
     """The parameters of one experiment.
 
     Attributes:
         anonymous_routing: updates take an anonymous route; otherwise they go straight to the aggregator.
-        window_s: updates are released together, within this time; with 0, each as soon as it is ready.
+        window_s: updates are released together, within this time; with 0, each as soon as the round opens.
     """
 
     nodes: int
@@ -69,6 +76,8 @@ async def _observe(experiment: Experiment, updates: int, seed: int, directory: P
         delivery=delivery,
     ) as cluster:
         await cluster.until(lambda: len(cluster.up) == experiment.nodes)
+        delay = cluster.network.delay
+        cluster.network.delay = lambda sender, receiver: delay(sender, receiver) + _unequal_latency(sender, receiver)
         if not experiment.anonymous_routing:
             for node in cluster.up.values():
                 vars(node._dispatcher._sender)["_router"] = _DirectRouter()
