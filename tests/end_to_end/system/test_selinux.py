@@ -55,7 +55,7 @@ install -o p2pfl-trainer /dev/null /var/lib/p2pfl-trainer/rows/rows
 printf '[data.other]\\npath = "%s"\\n' $(dirname {OTHER_DATASET}) >>{CONFIGURATION}
 printf '[Service]\\nSystemCallFilter=~landlock_create_ruleset\\n' >/etc/systemd/system/p2pfl-trainer.service.d/old.conf
 systemctl daemon-reload
-systemctl restart p2pfl-node
+systemctl restart p2pfl-node p2pfl-trainer
 """
 RUNS_IN_UNIT = """
 assert ":p2pfl_trainer_t:" in pathlib.Path("/proc/self/attr/current").read_text()
