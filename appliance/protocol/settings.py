@@ -588,7 +588,7 @@ class Delivery(Section, frozen=True):
         mode: the last peer on the anonymous route sends the envelope to the leader only (``direct``), or to all nodes
             (``broadcast``, as in Behera et al.).
         window_s: once all nodes have finished training, or shortly before the deadline, each update is sent at a random
-            time within this window. With 0, it is sent as soon as the round opens, and its timing may reveal its sender.
+            time within this window. With 0, it is sent when the round opens, and its timing may reveal its sender.
         compression: the encoding of updates. ``float32`` is lossless. The others quantize the difference to the base
             model: sealed updates with error feedback in the next round, and masked ones with stochastic rounding.
     """
