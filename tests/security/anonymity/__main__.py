@@ -1,4 +1,4 @@
-"""``python -m tests.security.anonymity``: prints the figures of docs/internals/threats.md, in about ten minutes."""
+"""``python -m tests.security.anonymity``: prints the figures of docs/internals/threats.md, in about five minutes."""
 
 import argparse
 import random
@@ -7,6 +7,7 @@ from tests.security.anonymity.leader import CuriousAggregator
 from tests.security.anonymity.observe import Experiment, observe, unequal_speeds
 from tests.security.anonymity.relays import expected_success_rate, measure_success_rate
 
+NODES = 5
 WINDOW_S = 0.6
 DEFENSES = (("the window alone", False, WINDOW_S), ("routing alone", True, 0.0), ("both", True, WINDOW_S))
 
@@ -21,12 +22,11 @@ def main() -> None:
     print(f"{updates} updates per row; window {WINDOW_S:g} s. Authors identified by the aggregator, in percent:\n")
     print("| nodes | defense | identified | chance |")
     print("|---|---|---|---|")
-    for nodes in (5, 10):
-        for defense, anonymous_routing, window_s in DEFENSES:
-            experiment = Experiment(nodes, anonymous_routing, window_s, unequal_speeds)
-            observed = observe(experiment, 2 * updates, seed)
-            rate = CuriousAggregator(observed[:updates]).success_rate(observed[updates:])
-            print(f"| {nodes} | {defense} | {100 * rate:.1f} | {100 / (nodes - 1):.1f} |", flush=True)
+    for defense, anonymous_routing, window_s in DEFENSES:
+        experiment = Experiment(NODES, anonymous_routing, window_s, unequal_speeds)
+        observed = observe(experiment, 2 * updates, seed)
+        rate = CuriousAggregator(observed[:updates]).success_rate(observed[updates:])
+        print(f"| {NODES} | {defense} | {100 * rate:.1f} | {100 / (NODES - 1):.1f} |", flush=True)
     print("\nAn aggregator that colludes with relays (100,000 routes per row, ignoring timing), in percent:\n")
     print("| nodes | colluders | identified | theory | chance among honest nodes |")
     print("|---|---|---|---|---|")

@@ -1,6 +1,6 @@
 """The aggregator identifies authors no better than the Crowds analysis predicts, unless routing or the window is off.
 
-``python -m tests.security.anonymity`` also covers ten nodes, with more updates.
+``python -m tests.security.anonymity`` measures the same with more updates.
 """
 
 import random
