@@ -34,7 +34,7 @@ def test_direct_delivery_reveals_every_author() -> None:
 
 @pytest.mark.release
 def test_timing_reveals_authors_without_release_window() -> None:
-    """Anonymous routing alone hides little from an aggregator that knows each link's latency."""
+    """With anonymous routing alone, an aggregator that knows each link's latency does far better than chance."""
     experiment = Experiment(5, anonymous_routing=True, window_s=0.0, training_s=unequal_speeds)
     assert success_rate(experiment, num_train=120, updates=120) > 1 / 4 + 2 * MARGIN
 

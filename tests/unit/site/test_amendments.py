@@ -4,6 +4,7 @@ import contextlib
 import copy
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 from msgspec.structs import replace
@@ -11,9 +12,12 @@ from torch import nn
 from torch.optim import SGD, Adam, lr_scheduler
 
 from appliance.common.errors import OperatorError
-from appliance.protocol.study import Amends
+from appliance.protocol.study import Amends, Study
+from appliance.site import yielding
 from appliance.site.pytorch.amended_state import STATE_MISFIT
 from appliance.site.pytorch.kept_state import KeptObjects
+from appliance.site.work_orders import FinalModel, SiteInfo, WorkOrder
+from appliance.system.checksummed import write_checksummed
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy
 
@@ -295,6 +299,17 @@ def test_first_round_of_an_amendment_keeps_its_state_although_the_model_is_uncha
 
     assert study.models[3] == study.models[2]
     assert count_steps(run) == run.variables["count"] == 4
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_yielded_script_learns_whether_the_final_model_is_a_rollback(tmp_path, monkeypatch, is_rollback):
+    earlier = WorkOrder("train", 1, None, Study("s"), is_rollback=not is_rollback)
+    write_checksummed(yielding.yielded_path(tmp_path, "s"), yielding.YIELDED_MAGIC, msgspec.json.encode(earlier))
+    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, is_rollback=is_rollback)
+    info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
+    monkeypatch.setattr(yielding, "wait_for_studies", lambda _: info)
+
+    assert yielding.find_final_order(None, tmp_path, "s")["is_rollback"] is is_rollback
 
 
 def test_trial_changes_no_file_and_runs_no_code_after_the_loop(study):
