@@ -48,13 +48,14 @@ def site_datasets(site, data):
     """Return a site's datasets. It has its own copy of the cache, as if that came from a machine with a network."""
     variables = cache_variables(shutil.copytree(data / "huggingface", data / f"cache-{site}", symlinks=True))
     partition = {"partition-id": site, "num-partitions": 4}
+    one_of_three = {"partition-id": max(site - 1, 0)}  # each of these studies lacks node0 or node1
     reviews = {"example/reviews": data / "reviews"}
     return {
         "cached": Data(python=NEWEST, node_config=partition, environment=variables),
         "reviews": Data(python=NEWEST, node_config=partition, environment=variables, links=reviews),
         "table": Data(python=NEWEST, node_config=partition, links={"data": data / f"site-{site}"}),
-        "oldest": Data(python=OLDEST, node_config=partition),
-        "newest": Data(python=NEWEST, node_config={"partition-id": site - 1}),  # node0 is no site of its study
+        "oldest": Data(python=OLDEST, node_config=one_of_three),
+        "newest": Data(python=NEWEST, node_config=one_of_three),
     }
 
 
@@ -150,17 +151,17 @@ def test_hugging_face_app_runs_with_a_cached_model_and_a_linked_dataset(cluster,
 
 @pytest.mark.release
 def test_studies_with_different_releases_of_flower_take_turns(cluster, tmp_path):
-    """The long study's ServerApp runs at node0. The short study leaves that site out, or it would have to wait."""
+    """Each study leaves out the site of the other's ServerApp, or it would have to wait."""
     oldest, newest = (
         run_python(python, ["-c", "import flwr; print(flwr.__version__)"], tmp_path).strip()
         for python in (OLDEST, NEWEST)
     )
     assert oldest != newest
-    long_config = {"release": oldest, "num-server-rounds": 200}
+    long_config = {"release": oldest, "num-server-rounds": 200, "sites": 3}
     short_config = {"release": newest, "num-server-rounds": 2, "sites": 3}
-    short_sites = ("--site", "node1", "--site", "node2", "--site", "node3")
-    draft(cluster, "oldest", NUMPY, *run_config_option(long_config))
-    draft(cluster, "newest", NUMPY, *run_config_option(short_config), *short_sites, node="node1")
+    shared_sites = ("--site", "node2", "--site", "node3")
+    draft(cluster, "oldest", NUMPY, *run_config_option(long_config), "--site", "node0", *shared_sites)
+    draft(cluster, "newest", NUMPY, *run_config_option(short_config), "--site", "node1", *shared_sites, node="node1")
 
     cluster.run("study", "start", "oldest.toml")
     until(lambda: cluster.view("oldest").trained_rounds, "the first round", within_s=100)
@@ -179,4 +180,4 @@ def test_studies_with_different_releases_of_flower_take_turns(cluster, tmp_path)
     assert_same_weights(cluster, "newest", flower_result(NUMPY, short_config, tmp_path, sites=3))
     assert_same_metrics(metrics, read_metrics(tmp_path), "evaluate")
     long_config["num-server-rounds"] = cluster.view("oldest", "node2").trained_rounds
-    assert_same_weights(cluster, "oldest", flower_result(NUMPY, long_config, tmp_path, python=OLDEST))
+    assert_same_weights(cluster, "oldest", flower_result(NUMPY, long_config, tmp_path, sites=3, python=OLDEST))

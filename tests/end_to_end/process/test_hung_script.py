@@ -17,25 +17,30 @@ import torch
 from p2pfl_node import federate
 
 class Rows(torch.utils.data.Dataset):
+    def __init__(self, epoch):
+        self.epoch = epoch
+
     def __len__(self):
         return 20
 
     def __getitem__(self, index):
-        if epoch == 1 and index == 5 and os.path.exists("hang"):
+        if self.epoch == 1 and index == 5 and os.path.exists("hang"):
             os.remove("hang")
             multiprocessing.Event().wait()
         return torch.ones(1)
 
-model = torch.nn.Linear(1, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-for epoch in federate(model, lambda: {"loss": 1.0}, train_samples=20, val_samples=20, keep=[optimizer]):
-    if epoch == 0 and "node1" in os.getcwd():
-        open("hang", "w").close()
-    for batch in torch.utils.data.DataLoader(Rows(), num_workers=1):
-        model(batch).sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        time.sleep(0.25)
+# Since Python 3.14, a worker imports this file again.
+if __name__ == "__main__":
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    for epoch in federate(model, lambda: {"loss": 1.0}, train_samples=20, val_samples=20, keep=[optimizer]):
+        if epoch == 0 and "node1" in os.getcwd():
+            open("hang", "w").close()
+        for batch in torch.utils.data.DataLoader(Rows(epoch), num_workers=1):
+            model(batch).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            time.sleep(0.25)
 """
 THREE_WAYS = """\
 import os, subprocess, threading, time

@@ -85,11 +85,16 @@ def server(grid, context):
             record("evaluate", legacy_by_node(results, failures))
             return super().aggregate_evaluate(server_round, results, failures)
 
+    weights = np.zeros(3)
+    if context.run_config["case"] == "site-fails":
+        # The nodes would not repeat the first sum of another case without that site.
+        weights += 0.1
+
     if context.run_config["api"] == "message":
-        Logging().start(grid, ArrayRecord([np.zeros(3)]), ROUNDS)
+        Logging().start(grid, ArrayRecord([weights]), ROUNDS)
         return
 
-    initial = ndarrays_to_parameters([np.zeros(3)])
+    initial = ndarrays_to_parameters([weights])
     strategy = LegacyLogging(min_available_clients=4, min_fit_clients=4, initial_parameters=initial)
     components = ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=ROUNDS))
     ServerApp(server_fn=lambda _: components)(grid, context)
