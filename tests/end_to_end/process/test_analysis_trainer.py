@@ -47,7 +47,7 @@ def test_long_sum_survives_and_ends_on_cancellation_revocation_and_sigterm(tmp_p
         assert trainer.children() == children
         trainer.control_file.write_text("")
         content = node.updates.weights.require(node.wait_for_result(assignment).digest, "the contribution")
-        assert Contribution.decode(content).question.floats == 1
+        assert not Contribution.decode(content).question.is_final  # as it would be after an error
 
         assignment, children = begin_long_sum(), trainer.children()
         node.cancel(assignment, "stop")

@@ -102,9 +102,9 @@ def test_pause_and_killed_trainer_change_neither_the_rates_nor_the_model(cluster
 
     wait_at_gate(cluster, 2)
     cluster.run("study", "pause", "rough")
-    until(lambda: not cluster.processes("train.py"), "the pause ends the scripts", within_s=60, every_s=0.2)
-    assert list(cluster["node1"].config.state.glob("trainer/checkpoint/kept-*/rough-*/round-2"))
     (cluster.work_dir / "gates/closed-2").unlink()
+    until(lambda: not cluster.processes("train.py"), "the scripts end after their round", within_s=60, every_s=0.2)
+    assert list(cluster["node1"].config.state.glob("trainer/checkpoint/kept-*/rough-*/round-3"))
     cluster.run("study", "resume", "rough")
 
     scripts = wait_at_gate(cluster, 4)

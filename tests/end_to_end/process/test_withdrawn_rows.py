@@ -4,6 +4,7 @@ import contextlib
 import json
 from collections import Counter
 
+import numpy as np
 import pytest
 
 from appliance.protocol.settings import Data
@@ -102,9 +103,10 @@ def test_private_script_is_charged_for_no_further_step(tmp_path):
         for node in cluster.nodes.values():
             (records / node.name).mkdir(parents=True)
             (records / node.name / "plan.json").write_text("[8]" if node.name == "node1" else "[]")
-            (tmp_path / node.name).mkdir()
-            (tmp_path / node.name / "rows.npy").write_text("old")
-            node.reconfigure(data={"rows": Data(path=tmp_path / node.name)})
+            paths = {key: tmp_path / f"{node.name}-{key}.npz" for key in ("path", "held_out")}
+            for path in paths.values():
+                np.savez(path, x=np.ones(recorded.ROWS, np.float32))
+            node.reconfigure(data={"rows": Data(privacy_unit="index", **paths)})
 
         cluster.start()
         cluster.wait_leader()
@@ -115,7 +117,7 @@ def test_private_script_is_charged_for_no_further_step(tmp_path):
         waiting = records / "node1" / "waiting"
         until(waiting.exists, "the script is in its second round", within_s=200)
         process, _ = json.loads(waiting.read_text())
-        (tmp_path / "node1" / "rows.npy").write_text("new")
+        np.savez(tmp_path / "node1-path.npz", x=np.ones(recorded.ROWS - 1, np.float32))
         waiting.unlink()
         until(lambda: "data changed" in str(cluster.view("private", "node1").notes), "the restart", within_s=200)
         assert process not in cluster.processes("recorded.py")
