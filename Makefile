@@ -68,12 +68,18 @@ FLOWER_APPS := $(PYTHONS)/flower-newest/.apps
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
 FIREFOX := $(PYTHONS)/firefox/bin/geckodriver
+MONAI := $(PYTHONS)/monai/.ready
+# Creates the target's directory as an environment that finds the packages of .venv after its own.
+define extend_venv
+$(BIN)/python -m venv --clear --without-pip $(@D)
+echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages)')" >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+endef
 # Otherwise each of the tests' many processes compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo docs generate lint lint-quick lint-workflow nightly lock check-wheels rpm repo clean
-.PHONY: setup setup-ci setup-debian setup-firefox setup-flower setup-fuzz setup-guests setup-history setup-system
+.PHONY: setup setup-ci setup-debian setup-firefox setup-flower setup-fuzz setup-guests setup-history setup-monai setup-system
 .PHONY: test test-slow test-system-smoke test-system test-selinux test-gpu test-flower test-dependencies test-release
 .PHONY: test-deepspeed test-trainers test-trainers-lowest test-trainers-newest
 
@@ -89,6 +95,15 @@ setup-firefox: $(FIREFOX)
 # Debian has no geckodriver. This Firefox uses the system's GTK, which Debian's chromium installs.
 $(FIREFOX):
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$(PYTHONS)/firefox" --override-channels --channel conda-forge firefox geckodriver
+
+setup-monai: $(MONAI)
+
+# MONAI 1.6 imports TorchScript, which PyTorch 2.16 has removed.
+$(MONAI): Makefile | $(READY)
+	$(extend_venv)
+	$(@D)/bin/python -m pip install --quiet --prefer-binary --no-compile --no-warn-conflicts 'torch<2.16'
+	$(@D)/bin/python -m pip install --quiet --no-deps --editable .
+	@touch $@
 
 # Everything that .ci/run needs, with the downloads in parallel. Python compiles the modules that the tests import.
 setup-ci:
@@ -180,7 +195,7 @@ test: lint-quick
 
 # Tests that only compute would starve the trainers of real clusters, so they run first. The tests of one file may share
 # a cluster. Each run follows also after a failure.
-test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS) $(FIREFOX))
+test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(FUZZER) $(FLOWER_APPS) $(FIREFOX) $(MONAI))
 	status=0; \
 	$(call pytest,slow) -n 2 --dist loadfile -m "slow and $(MARKS)" --ignore $(END_TO_END) || status=1; \
 	$(call pytest,end-to-end) -n 2 --dist loadgroup -m "slow and not alone and $(MARKS)" $(END_TO_END) --ignore $(END_TO_END)/system || status=1; \
@@ -190,10 +205,9 @@ test-slow: $(READY) setup-flower $(if $(filter release,$(firstword $(MARKS))),$(
 test-gpu: $(READY)
 	$(call pytest,gpu) $(TWO_WORKERS) -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
-# Other libraries change their behavior if they find DeepSpeed, so it has its own environment, which finds the rest in .venv.
+# Other libraries change their behavior if they find DeepSpeed, so it has its own environment.
 $(PYTHONS)/deepspeed/.ready: Makefile | $(READY)
-	$(BIN)/python -m venv --clear --without-pip $(@D)
-	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages)')" >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	$(extend_venv)
 	$(@D)/bin/python -m pip install --quiet --prefer-binary --no-compile --no-warn-conflicts deepspeed==$(DEEPSPEED)
 	@touch $@
 
@@ -250,10 +264,8 @@ $(PYTHONS)/lowest/.ready: pyproject.toml constraints.txt .ci/requirements.py
 $(PYTHONS)/newest/.ready: pyproject.toml .ci/requirements.py
 	$(call environment,$(DEFAULT_VERSION))
 
-# These environments find everything else in .venv, after their own packages.
 $(PYTHONS)/trainers-%/.ready: pyproject.toml .ci/requirements.py | $(READY)
-	$(BIN)/python -m venv --clear --without-pip $(@D)
-	echo "import site; site.addsitedir('$$(echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages)')" >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	$(extend_venv)
 	$(BIN)/python .ci/requirements.py --trainers $(if $(filter lowest,$*),--lowest) >$(@D)/requirements.txt
 	$(@D)/bin/python -m pip install --quiet --prefer-binary --no-compile --no-warn-conflicts --upgrade --requirement $(@D)/requirements.txt
 	@touch $@

@@ -9,6 +9,8 @@ import pytest
 
 from tests.end_to_end.stories.tutorials_helpers import ROOT, _blocks, _run_script
 
+PROGRAMS = ROOT / ".pythons/monai/bin"
+"""Has the PyTorch that the tutorial installs."""
 TASK = """
 import torch
 from monai.metrics import compute_dice
@@ -72,9 +74,13 @@ def edit_command():
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("changes", [{}, AS_TASK], ids=["script", "task"])
 def test_tutorial_with_few_scans_has_the_dice_of_plain_monai(tmp_path, changes):
+    if not PROGRAMS.is_dir():
+        pytest.skip("needs make setup-monai")
+
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / "organ_task.py").write_text(TASK)
-    script = "".join(_blocks("tutorials/segmentation.md"))
+    script = f"PATH={shlex.quote(str(PROGRAMS))}:$PATH\n"
+    script += "".join(_blocks("tutorials/segmentation.md"))
     script = script.replace("p2pfl-node study start", f"{edit_command()}\np2pfl-node study start")
     for old, new in changes.items():
         assert old in script
