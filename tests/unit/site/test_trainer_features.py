@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import importlib
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -50,6 +51,8 @@ def test_accumulated_steps_have_all_their_batches_through_restarts(tmp_path, lib
 @each_library
 @each_length
 def test_loader_with_workers_continues_after_a_restart(tmp_path, library, length):
+    # As for a script's own imports. Since Python 3.14, each worker would otherwise repeat them.
+    multiprocessing.set_forkserver_preload([library.__module__, "transformers.trainer"])
     options = {"workers": 1}
     with play(tmp_path / "calm", [1, 2]) as calm:
         library(**options).run(calm, **length)
