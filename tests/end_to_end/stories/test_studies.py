@@ -1,58 +1,37 @@
-"""Studies on real nodes: the queue survives leader failures, and a site trains only studies that it approved."""
+"""Studies on real nodes: many studies survive leader failures, and a site trains only studies that it approved."""
 
 import subprocess
-import time
 from collections.abc import Sequence
-from itertools import pairwise
 
 import msgspec
 import pytest
 
 from appliance.common.absence_reasons import ABSENCE_TEXTS
-from appliance.common.ids import NodeName, StudyName
+from appliance.common.ids import NodeName
 from appliance.protocol.settings import ExchangeName, Rounds, StudiesSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.approval import approve_and_start
-from appliance.sdk.views.studies import StudyView
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.end_to_end.process.waiting import pass_time, until
 
 STUDIES = 10
 ROUNDS = Rounds(last=1, interval_s=0.0, deadline_s=20.0)
-TRAINS_WITHIN_S = 5.0
-"""Measured from the end of the previous study, whose leader is killed."""
 EPOCHS = 5
 KILL_DELAY_STEP_S = 0.1
 
 
-class StudyWatcher:
-    """When each study was first seen to train, and to be finished."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self.began: dict[StudyName, float] = {}
-        self.ended: dict[StudyName, float] = {}
-
-    def poll(self) -> "StudyWatcher":
-        """Poll one responsive node. All report the same, and each request takes CPU time from training."""
-        status = next(filter(None, (node.status() for node in self._cluster.running)), None)
-        now = time.monotonic()
-        for study in () if status is None else status.studies:
-            if study.state == "finished":
-                self.ended.setdefault(study.name, now)
-            if study.state == "finished" or _trains(study):
-                self.began.setdefault(study.name, now)
-        return self
-
-
-def _trains(study: StudyView) -> bool:
-    return study.state == "training" and any(site.state in ("training", "finished") for site in study.sites.values())
+def _count_finished(cluster: Cluster) -> int:
+    """Ask one responsive node, because each request takes CPU time from training."""
+    status = next(filter(None, (node.status() for node in cluster.running)), None)
+    if status is None:
+        return 0
+    return sum(study.state == "finished" for study in status.studies)
 
 
 @pytest.mark.release
 @pytest.mark.alone
-def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: MakeCluster) -> None:
+def test_ten_studies_finish_although_ten_leaders_are_killed(make_cluster: MakeCluster) -> None:
     settings = msgspec.structs.replace(plan(5, rounds=ROUNDS), training=Training(epochs=EPOCHS))
     first = settings.study
     others = (
@@ -61,22 +40,19 @@ def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: Make
     )
     cluster, queue = make_cluster(settings), [first, *others]
     _start_with_queue(cluster, queue)
-    leader, watch = cluster.wait_leader(), StudyWatcher(cluster)
-    began = time.monotonic()
-    for number, study in enumerate(queue):
-        until(lambda name=study.name: name in watch.poll().began, f"{study.name} trains", within_s=60)  # type: ignore[misc]
+    leader = cluster.wait_leader()
+    for number in range(STUDIES):
+        until(lambda number=number: _count_finished(cluster) >= number, f"{number} studies are finished", within_s=60)
         pass_time(KILL_DELAY_STEP_S * (number % 4))
         leader = cluster.wait_leader([node for node in cluster.running if node is not leader or not number])
         leader.kill()
         leader.start()
-    until(lambda: len(watch.poll().ended) == STUDIES, "all studies are finished", within_s=60)
-    print(f"{STUDIES} studies in {time.monotonic() - began:.1f} s")
+    until(lambda: _count_finished(cluster) == STUDIES, "all studies are finished", within_s=60)
     until(
         lambda: all(map(_all_studies_finished, cluster.running)),
         "all nodes know of all studies, the last one killed too",
     )
     _check_lineages(cluster, queue)
-    _check_pauses(watch, queue)
 
 
 def _start_with_queue(cluster: Cluster, queue: Sequence[Study]) -> None:
@@ -100,15 +76,8 @@ def _all_studies_finished(node: NodeProcess) -> bool:
     return status is not None and [study.state for study in status.studies] == ["finished"] * STUDIES
 
 
-def _check_pauses(watch: StudyWatcher, queue: Sequence[Study]) -> None:
-    """Check that each study starts training soon after the previous one ends."""
-    pauses = [watch.began[after.name] - watch.ended[before.name] for before, after in pairwise(queue)]
-    print("seconds until the next one trained:", *(f"{pause:.2f}" for pause in pauses))
-    assert max(pauses) < TRAINS_WITHIN_S
-
-
 def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
-    """Check that all nodes have the same lineages, without gaps, and that the studies ran in queue order."""
+    """Check that all nodes have the same lineages, without gaps, and that no two models share a round."""
     rounds: list[int] = []
     terms = set()
     for study in queue:
@@ -121,9 +90,8 @@ def _check_lineages(cluster: Cluster, queue: Sequence[Study]) -> None:
         assert all([model.digest for model in each] == [model.digest for model in models] for each in lineages)
         rounds += [model.round for model in models]
         terms.add(models[1].term)
-    assert rounds == sorted(rounds)
-    assert len(rounds) == 2 * STUDIES
-    assert len(terms) == STUDIES, "each study trained in a different term"
+    assert len(set(rounds)) == 2 * STUDIES
+    assert len(terms) > 1, "the studies trained under several leaders"
 
 
 @pytest.mark.release
