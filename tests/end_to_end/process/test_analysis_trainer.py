@@ -47,7 +47,8 @@ def test_long_sum_survives_and_ends_on_cancellation_revocation_and_sigterm(tmp_p
         assert trainer.children() == children
         trainer.control_file.write_text("")
         content = node.updates.weights.require(node.wait_for_result(assignment).digest, "the contribution")
-        assert not Contribution.decode(content).question.is_final  # as it would be after an error
+        question = Contribution.decode(content).question
+        assert (question.integers, question.floats, question.error) == (2, 0, "")  # the comparison with earlier studies
 
         assignment, children = begin_long_sum(), trainer.children()
         node.cancel(assignment, "stop")

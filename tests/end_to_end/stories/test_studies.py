@@ -11,22 +11,35 @@ from appliance.common.ids import NodeName
 from appliance.protocol.settings import ExchangeName, Rounds, StudiesSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.approval import approve_and_start
+from appliance.sdk.views.studies import StudyView
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.end_to_end.process.waiting import pass_time, until
 
 STUDIES = 10
 ROUNDS = Rounds(last=1, interval_s=0.0, deadline_s=20.0)
+TRAINS_WITHIN_S = 5.0
+"""Measured from the end of the previous study, whose leader is killed."""
 EPOCHS = 5
 KILL_DELAY_STEP_S = 0.1
 
 
-def _count_finished(cluster: Cluster) -> int:
+def _studies(cluster: Cluster) -> Sequence[StudyView]:
     """Ask one responsive node, because each request takes CPU time from training."""
     status = next(filter(None, (node.status() for node in cluster.running)), None)
-    if status is None:
-        return 0
-    return sum(study.state == "finished" for study in status.studies)
+    return () if status is None else status.studies
+
+
+def _count_finished(cluster: Cluster) -> int:
+    return sum(study.state == "finished" for study in _studies(cluster))
+
+
+def _trains(study: StudyView) -> bool:
+    return study.state == "training" and any(site.state in ("training", "finished") for site in study.sites.values())
+
+
+def _trains_or_has_finished(cluster: Cluster) -> bool:
+    return any(map(_trains, _studies(cluster))) or _count_finished(cluster) == STUDIES
 
 
 @pytest.mark.release
@@ -43,6 +56,8 @@ def test_ten_studies_finish_although_ten_leaders_are_killed(make_cluster: MakeCl
     leader = cluster.wait_leader()
     for number in range(STUDIES):
         until(lambda number=number: _count_finished(cluster) >= number, f"{number} studies are finished", within_s=60)
+        within_s = TRAINS_WITHIN_S if number else 60  # the trainers start during the first study
+        until(lambda: _trains_or_has_finished(cluster), "another study trains", within_s=within_s)
         pass_time(KILL_DELAY_STEP_S * (number % 4))
         leader = cluster.wait_leader([node for node in cluster.running if node is not leader or not number])
         leader.kill()
