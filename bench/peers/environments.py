@@ -3,13 +3,14 @@
 import subprocess
 import sys
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
 
 REPOSITORY = Path(__file__).parents[2]
 CACHE = REPOSITORY / ".bench"
-TORCH = "torch==2.13.0"
+TORCH = f"torch=={metadata.version('torch').partition('+')[0]}"
 """The version that p2pfl-node uses, pinned for all frameworks. Installed first, so that none pulls in another build."""
 _COMMAND_TIMEOUT_S = 1800.0
 _TAIL_LINES = 5
