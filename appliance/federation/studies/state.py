@@ -3,6 +3,7 @@
 The texts here enter the replicated state or the log, so they must stay byte for byte.
 """
 
+import copy
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import InitVar, dataclass, field
 from typing import Literal
@@ -182,6 +183,13 @@ class StudyState:
         metric = self.study.rounds.monitored_metric
         self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved, noise=self.noise)
         self.digest = self.study.digest
+
+    def copy(self) -> "StudyState":
+        """Return a copy that shares the lineage."""
+        other = copy.copy(self)
+        other.approvals = dict(self.approvals)
+        other.cohorts = dict(self.cohorts)
+        return other
 
     @property
     def start(self) -> str:

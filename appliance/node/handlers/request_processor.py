@@ -69,7 +69,7 @@ class RequestProcessor(Handler):
         """
         id_ = message.id
         request = message.request
-        is_new = id_ not in self._core.studies.results
+        is_new = id_ not in self._core.studies.requests.results
         if isinstance(request, SignedRequest):
             return await self._execute_signed(sender, id_, request, is_new=is_new)
 
@@ -166,7 +166,7 @@ class RequestProcessor(Handler):
             if position is None:
                 return None
 
-        result = await self._wait_for_result(lambda: self._core.studies.results.get(id_))
+        result = await self._wait_for_result(lambda: self._core.studies.requests.results.get(id_))
         return display_text(result) if result else result
 
     async def _finalize(self) -> str | None:
@@ -238,4 +238,4 @@ class RequestProcessor(Handler):
             return None
 
         aborted = f"the rollback was aborted: see the log of {self._core.node}, then retry"
-        return self._core.studies.results.get(id_, aborted)
+        return self._core.studies.requests.results.get(id_, aborted)

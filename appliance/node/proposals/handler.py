@@ -139,7 +139,7 @@ class ProposalHandler(Handler):
         state = studies.by_name.get(proposal.study.name)
         if state is None or state.digest != proposal.study.digest or state.started_by != self._core.node:
             return False
-        return studies.next_sequence_number(self._core.node) > proposal.sequence_number
+        return studies.requests.next_sequence_number(self._core.node) > proposal.sequence_number
 
     # --- operators' requests ------------------------------------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class ProposalHandler(Handler):
             bundle=bundle,
             user=user,
             at=self._wall_clock().timestamp(),
-            sequence_number=self._core.studies.next_sequence_number(self._core.node),
+            sequence_number=self._core.studies.requests.next_sequence_number(self._core.node),
         )
         try:
             if len(self._store.by_name.keys() - {study.name}) >= MAX_PROPOSALS:

@@ -52,7 +52,7 @@ class RequestEffects:
     def applied(self, id_: RequestId, studies: Studies, before: bytes) -> None:
         """Record the first application of a request on any node. ``before`` is ``hash_studies`` just before it."""
         self.changes[id_] += hash_studies(studies) != before
-        if not studies.results[id_]:
+        if not studies.requests.results[id_]:
             self.done.add(id_)
 
     def rolled_back(self, id_: RequestId) -> None:
@@ -75,7 +75,7 @@ class RequestEffects:
 
 def hash_studies(studies: Studies) -> bytes:
     """Hash the state of all studies, excluding request results."""
-    results, studies.results = studies.results, {}
+    results, studies.requests.results = studies.requests.results, {}
     content = studies.encode()
-    studies.results = results
+    studies.requests.results = results
     return hashlib.sha256(content).digest()

@@ -6,7 +6,8 @@ import pytest
 from appliance.cluster.raft.messages import check_proposal
 from appliance.common.absence_reasons import Absence
 from appliance.common.ids import NodeName, compute_digest
-from appliance.federation.studies.state_machine import MAX_PARTIAL_ENTRIES, Studies
+from appliance.federation.studies.entry_parts import MAX_PARTIAL_ENTRIES, reassemble
+from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import CommittedChange, StartStudy
 from appliance.protocol.settings import TaskSettings
@@ -38,9 +39,9 @@ def test_legacy_multi_part_entry_is_reassembled(length: int) -> None:
     change, studies = start_entry(length), Studies()
     *first, last = split_into_parts(change)
     for part in first:
-        assert studies.reassemble(part) is None
+        assert studies.decode_entry(msgspec.msgpack.encode(part)) is None
         studies = Studies.decode(studies.encode())  # a node may restore a snapshot here
-    assert studies.reassemble(last) == msgspec.msgpack.encode(change)
+    assert studies.decode_entry(msgspec.msgpack.encode(last)) == change
 
 
 def test_model_entry_with_many_absent_sites_fits_in_log_entry() -> None:
@@ -50,12 +51,12 @@ def test_model_entry_with_many_absent_sites_fits_in_log_entry() -> None:
 
 
 def test_incomplete_entries_from_deposed_leader_are_discarded() -> None:
-    studies, first, second = Studies(), split_into_parts(start_entry(3000)), split_into_parts(start_entry(2500))
+    incomplete, first, second = {}, split_into_parts(start_entry(3000)), split_into_parts(start_entry(2500))
     for part in first[:2]:
-        studies.reassemble(part)
-    assert [studies.reassemble(part) is None for part in second] == [True] * (len(second) - 1) + [False]
-    assert studies.reassemble(first[-1]) is None, "its first parts were discarded"
+        reassemble(incomplete, part)
+    assert [reassemble(incomplete, part) is None for part in second] == [True] * (len(second) - 1) + [False]
+    assert reassemble(incomplete, first[-1]) is None, "its first parts were discarded"
     for request in range(2, 2 + MAX_PARTIAL_ENTRIES):
-        studies.reassemble(split_into_parts(start_entry(2000, request))[0])
-    assert studies.reassemble(first[0]) is None
-    assert len(Studies.decode(studies.encode())._parts) == MAX_PARTIAL_ENTRIES
+        reassemble(incomplete, split_into_parts(start_entry(2000, request))[0])
+    assert reassemble(incomplete, first[0]) is None
+    assert len(incomplete) == MAX_PARTIAL_ENTRIES

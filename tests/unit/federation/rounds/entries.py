@@ -83,7 +83,7 @@ class Log:
         """Commit a node's request; return the rejection reason, or an empty string."""
         request = next(self._numbers).to_bytes(16)
         self.studies.apply_change(CommittedChange(request, by, 0.0, change))
-        return self.studies.results[request]
+        return self.studies.requests.results[request]
 
     def start(self, name: StudyName, *sites: NodeName, columns: int = 0, **changes: object) -> None:
         """Start a study at node0, and approve it at ``sites``; ``changes`` replace fields of the study."""

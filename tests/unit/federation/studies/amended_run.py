@@ -48,7 +48,7 @@ class Run:
         request = next(self._requests).to_bytes(16)
         self.studies.apply_change(CommittedChange(request, by, 0.0, change))
         self._restore()
-        return self.studies.results[request]
+        return self.studies.requests.results[request]
 
     def decide(self, study, sites, *, approves=True):
         for site in sites:

@@ -33,7 +33,7 @@ class Feed:
         change = StartStudy(Study(name, privacy=Privacy(exchange="sum")), InitialModel(digest_of(name, 0)))
         request = hashlib.sha256(name.encode()).digest()[:16]
         self.studies.apply_change(CommittedChange(request, self.sites[0], 0.0, change))
-        return self.studies.results[request]
+        return self.studies.requests.results[request]
 
     def metrics_of(self, version):
         return replace(self.metrics, accuracy=0.9 if version == BEST_VERSION else 0.85 + version % 97 / 10_000)

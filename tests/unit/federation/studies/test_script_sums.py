@@ -38,7 +38,7 @@ class Log:
         request = next(self._requests).to_bytes(16)
         self.studies.apply_change(CommittedChange(request, by, 7.0, change))
         self.studies = Studies.decode(self.studies.encode())
-        return self.studies.results[request]
+        return self.studies.requests.results[request]
 
     def start(self, study, **fields):
         first = InitialModel(Transcript(study.digest).digest, bundle=CODE)

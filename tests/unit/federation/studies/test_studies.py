@@ -107,7 +107,7 @@ def test_request_committed_twice_is_applied_once() -> None:
     assert studies.apply_change(CommittedChange(b"1" * 16, "node1", 6.0, SetStudyState("digits", "delete")))
     assert not studies.apply_change(START)
     assert studies.by_name == {}
-    assert studies.results[START.request] == "", "it succeeded"
+    assert studies.requests.results[START.request] == "", "it succeeded"
 
 
 # --- models -----------------------------------------------------------------------------------------------------------
