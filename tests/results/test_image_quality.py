@@ -18,6 +18,7 @@ DIGITS = "13589"
 FLOOR = 0.9
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_frozen_backbone_reaches_its_floor(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -137,6 +137,7 @@ def test_extension_ends_the_personal_epochs_and_gives_the_model_of_the_longer_st
     torch.testing.assert_close(run.export(), expected, rtol=0, atol=0)
 
 
+@pytest.mark.release
 def test_kills_of_the_script_the_trainer_and_the_node_leave_the_model_unchanged(cluster):
     expected = Run(cluster, "calm").export()
 

@@ -131,6 +131,7 @@ def test_count_start_and_pause_leave_a_scripts_epoch_running(cluster):
     assert cluster["node0"].lineage("long")[-1].updates == len(SITES)
 
 
+@pytest.mark.release
 def test_own_program_serves_a_new_study_during_its_epoch(tmp_path):
     is_training = threading.Event()
     may_submit = threading.Event()

@@ -46,6 +46,7 @@ def start_study(cluster):
     cluster.run("study", "start", file)
 
 
+@pytest.mark.release
 def test_author_sees_the_failure_and_reads_the_traceback_only_after_its_release(cluster):
     start_study(cluster)
     assert "IndexError in train.py, line 8, in round 1" in cluster.run("study", "wait", "scans")

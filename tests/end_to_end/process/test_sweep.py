@@ -40,6 +40,7 @@ def propose(cluster, name, *arguments):
     return cluster.run("study", "propose", f"{name}.toml")
 
 
+@pytest.mark.release
 def test_sweep_of_three_runs_with_one_approval_at_each_site(cluster):
     script = cluster.work_dir / "source" / "train.py"
     script.parent.mkdir()

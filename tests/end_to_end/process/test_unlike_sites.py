@@ -76,6 +76,7 @@ def export(cluster, study, version):
     return load_file(file)["weight"]
 
 
+@pytest.mark.ci_cases("script")
 @pytest.mark.parametrize("name", DRAFTS)
 def test_drafted_study_equals_fedavg_and_its_best_model_serves_the_differing_site(cluster, name):
     cluster.run("study", "new", name, *DRAFTS[name], "--rounds", ROUNDS)

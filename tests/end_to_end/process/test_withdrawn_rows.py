@@ -54,6 +54,7 @@ def read_epochs(control):
     return [list(column) for column in zip(*rows, strict=True)]
 
 
+@pytest.mark.release
 def test_script_is_restarted_with_its_state_and_loses_no_round(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     with contextlib.closing(BundleCluster(tmp_path, 3, accept_code=True)) as cluster:

@@ -86,6 +86,7 @@ def test_script_tutorial_leads_from_training_alone_to_the_model_at_home(tmp_path
     assert "".join(excerpt.partition("...")[0].split()) in "".join(source.split())
 
 
+@pytest.mark.release
 def test_tabular_tutorial_leads_from_three_tables_to_predictions(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     script = "".join(_blocks("tutorials/tabular-data.md"))

@@ -59,6 +59,7 @@ async def test_study_can_be_started_before_the_first_election(tmp_path):
         assert "early" in cluster["node0"]._core.studies.by_name
 
 
+@pytest.mark.ci_cases("7")
 @pytest.mark.parametrize("protocol", [1, PREVIOUS_VERSION])
 @on_virtual_time
 async def test_upgrade_waits_for_every_member_and_survives_snapshots_and_restarts(tmp_path, protocol):
@@ -109,6 +110,7 @@ async def test_upgraded_node_trains_nothing_under_an_earlier_leader(tmp_path):
         await cluster.until(lambda: cluster.has_model(follower, cluster.lineage[-1]))
 
 
+@pytest.mark.ci_cases("sum")
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 @on_virtual_time
 async def test_earlier_leader_commits_no_model_without_a_quorum_of_its_release(tmp_path, exchange):

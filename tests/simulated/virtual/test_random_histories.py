@@ -12,6 +12,7 @@ from tests.simulated.virtual.random_history.generator import run_history
 from tests.simulated.virtual.random_history.result_forger import UNKNOWN_DIGEST
 
 
+@pytest.mark.ci_cases("8", "454")
 @pytest.mark.parametrize("seed", [8, 135, 277, 454, 470])
 def test_studies_finish_once_the_faults_end(seed: int) -> None:
     result = run_history(seed)

@@ -50,7 +50,7 @@ async def problem_of_wait(cluster, name):
     return problems[0]
 
 
-@pytest.mark.ci_cases("toy", "network")
+@pytest.mark.ci_cases("network")
 @pytest.mark.parametrize("task", ["toy", "count", "network", "trees"])
 @on_virtual_time
 async def test_study_without_one_site_of_a_deleted_study_waits_for_its_operator(tmp_path, task):

@@ -161,6 +161,7 @@ async def test_study_that_can_not_advance_names_the_site(tmp_path):
             assert "node2" in text()
 
 
+@pytest.mark.ci_cases("dropped")
 @pytest.mark.parametrize("retained_reports", [200, 1], ids=["retained", "dropped"])
 @on_virtual_time
 async def test_weights_are_those_of_the_rounds_that_trained_the_model(tmp_path, monkeypatch, retained_reports):

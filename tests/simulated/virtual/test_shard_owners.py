@@ -28,6 +28,7 @@ def owners(cluster):
     return cluster[cluster.leader]._dispatcher.handlers.transfers.shards._current.sum.cohort.owners
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_sites_that_accept_no_connections_contribute_but_own_no_shard(tmp_path):
     async with sharded_cluster(tmp_path, start=False) as cluster:
@@ -81,7 +82,7 @@ async def test_owner_that_withholds_data_costs_seconds(tmp_path, kind, victims, 
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.ci_cases("sum-others")
+@pytest.mark.release
 @pytest.mark.parametrize(("kind", "victims"), [("masked", "all"), ("masked", "one"), ("sum", "all"), ("sum", "others")])
 @on_virtual_time
 async def test_owner_that_claims_to_be_computing_forever_cannot_stop_the_study(tmp_path, kind, victims):

@@ -47,6 +47,7 @@ def wait_at(cluster, site):
     return next(view for view in cluster[site].status().studies if view.name == "patient").extended_wait
 
 
+@pytest.mark.ci_cases("sum")
 @EXCHANGES
 @on_virtual_time
 async def test_slow_site_counts_and_nothing_takes_its_round_for_a_stall(tmp_path, privacy):

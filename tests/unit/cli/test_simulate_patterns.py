@@ -43,6 +43,7 @@ def test_shared_average_gives_the_losses_of_fedavg():
     assert curve[str(ROUNDS)]["loss"] == pytest.approx(expected, abs=1e-4)
 
 
+@pytest.mark.release
 def test_metrics_from_the_loop_body_end_a_simulation_with_only_the_scripts_frames():
     result = simulate("ValidatedInTheBody")
     assert result.exit_code == 1

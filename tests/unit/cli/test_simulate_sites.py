@@ -80,6 +80,7 @@ def test_alone_trains_each_site_without_averaging_and_a_mean_loss_names_no_winne
     assert all(site["gains"] == {"global_vs_alone": "unclear"} for site in sites)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_personal_epochs_follow_the_remaining_rounds_and_count_in_training_alone():
@@ -93,6 +94,7 @@ def test_personal_epochs_follow_the_remaining_rounds_and_count_in_training_alone
     assert [site["alone"]["loss"] for site in sites] == pytest.approx([3, 9], abs=1e-3)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_other_rounds_are_not_advised_and_a_small_site_is_named(capfd):

@@ -194,6 +194,7 @@ def test_requirement_that_a_study_cannot_have_is_refused_with_its_line(line, cau
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_versions_come_from_the_active_environment_if_the_site_lacks_the_packages(monkeypatch):
     site_packages = make_environment()
@@ -213,6 +214,7 @@ def test_versions_come_from_the_active_environment_if_the_site_lacks_the_package
     assert recorded("copy") == {**recorded(), "space-used": ">=2"}
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_copy_names_a_changed_version_and_records_it_with_python(monkeypatch):
     install(make_environment(), "adapters", "2", "adapters.py")
@@ -265,6 +267,7 @@ def test_check_names_the_command_that_installs_a_missing_module():
     assert remedies(run("simulate", "src/train.py", *ALL_CONFIGS, "--rounds", "1", status=1)) == ["--python"]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_module_that_preparation_does_not_install_is_told_the_option_that_lists_it():
     make_cluster()
@@ -398,6 +401,7 @@ def test_flower_app_in_an_interpreter_without_flower_is_told_the_option():
     assert remedies(new("--flower", "app", "--python", "bare/bin/python", status=1)) == ["--python"]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_failed_worker_of_torchrun_is_reported_in_one_line():
     write({"src/train.py": TORCHRUN_SCRIPT})

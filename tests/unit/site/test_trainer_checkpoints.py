@@ -31,6 +31,7 @@ def library(request):
     return request.param
 
 
+@pytest.mark.ci_cases("Lightning-steps", "Lightning-streamed", "HuggingFace-epochs")
 @pytest.mark.parametrize(
     ("length", "options"),
     [({"epochs": 3}, {}), ({"steps": 11}, {}), ({"steps": 11}, {"rows": Stream(), "validates": False})],

@@ -220,6 +220,7 @@ async def test_complete_writes_tied_tensors_once_only_on_request(site, tie):
     assert site.trainer.initial_model(site.as_initial_model()) == site.trainer.initial_model(site.model)
 
 
+@pytest.mark.release
 async def test_language_model_in_its_own_dtype_loads_in_transformers_and_starts_another_study(site, tmp_path):
     transformers = pytest.importorskip("transformers")
     config = transformers.GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=1)

@@ -487,6 +487,7 @@ def audit(directory, monkeypatch, dataset_id, trials=300):
     return np.log(lowest_hit_rate / highest_false_rate)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(("dataset_id", "exceeds"), [("pid", False), (None, True)])
 def test_audit_of_a_person_exceeds_the_epsilon_only_by_row(tmp_path, monkeypatch, dataset_id, exceeds):

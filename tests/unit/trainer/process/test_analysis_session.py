@@ -105,6 +105,7 @@ def second_analysis(site, table):
     return other
 
 
+@pytest.mark.ci_cases("False-abba", "False-aabb", "True-abab")
 @pytest.mark.parametrize("order", ["abab", "abba", "baab", "aabb"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_one_of_two_near_analyses_sums_values_in_any_order(site, order, restarts):

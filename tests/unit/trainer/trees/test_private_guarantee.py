@@ -118,6 +118,7 @@ def gaussian_epsilon(mu, delta=1e-5):
     return optimize.brentq(excess, 0, 50)
 
 
+@pytest.mark.ci_cases("1.0")
 @pytest.mark.parametrize("epsilon", [1.0, 3.0])
 def test_ledger_equals_composition_of_the_noise_that_was_added(epsilon, tmp_path, monkeypatch):
     monkeypatch.setattr(SecureRandom, "normal", lambda _, count: -np.ones(count))  # each draw shows its sigma

@@ -19,6 +19,7 @@ from tests.unit.trainer.trees.private_sites import make_rows, make_study, make_t
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.ci_cases("3-0.8")
 @pytest.mark.parametrize(("classes", "accuracy"), [(2, 0.9), (3, 0.8)])
 def test_trees_learn_and_lightgbm_agrees(classes, accuracy, tmp_path):
     trainer = make_trainer(make_study(classes=classes), make_rows(5000, classes=classes), tmp_path)
@@ -65,6 +66,7 @@ def test_constraint_against_the_data_holds(tmp_path):
     assert find_violation(forest, {"year": "decreasing"}, ["x", "year"])
 
 
+@pytest.mark.ci_cases("None-3.0", "3.0-None")
 @pytest.mark.parametrize(("before", "after"), [(3.0, 3.0), (None, 3.0), (3.0, None)])
 def test_initial_model_keeps_its_predictions_and_learns_a_new_value(before, after, tmp_path):
     given = train(make_trainer(make_study(epsilon=before, last=6), make_rows(3000), tmp_path))[-1]
