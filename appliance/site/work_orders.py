@@ -78,6 +78,19 @@ class RecordedStudy(Struct, frozen=True, kw_only=True):
         )
 
 
+class AmendedRounds(Struct, frozen=True):
+    """The training rounds of an amendment.
+
+    Attributes:
+        after: the last round before the amendment.
+        last_discarded: the last round before the latest rollback to the model from which the amendment began; 0 if
+            there was no such rollback.
+    """
+
+    after: int
+    last_discarded: int = 0
+
+
 class WorkOrder(Struct, frozen=True):
     """A unit of work for the trainer.
 
@@ -117,7 +130,7 @@ class WorkOrder(Struct, frozen=True):
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
-        is_rollback: set if a rollback has restored ``base``. Its digest can't tell, since a round may change nothing.
+        amendments: set if the study has been amended; see ``find_amended_rounds``.
         is_summing: set in the site API if the order belongs to the sums of the study's script (``SummingStudy``).
         totals: with ``first``, the digest of the transcript that ``federated_sum`` reads.
         protocol: always this release's protocol version. The site API documents it.
@@ -146,7 +159,7 @@ class WorkOrder(Struct, frozen=True):
     variant_of: Digest | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
-    is_rollback: bool | UnsetType = UNSET
+    amendments: tuple[AmendedRounds, ...] | UnsetType = UNSET
     is_summing: bool | UnsetType = UNSET
     totals: Digest | UnsetType = UNSET
     protocol: int = PROTOCOL_VERSION
@@ -212,14 +225,14 @@ class FinalModel(Struct, frozen=True):
     Attributes:
         started_at: that of the study's work orders.
         study: the digest of the revision with which the study has finished.
-        is_rollback: whether a rollback has restored the model.
+        amendments: as in a work order.
     """
 
     digest: Digest
     started_at: float
     trained_rounds: int
     study: Digest | None = None
-    is_rollback: bool = False
+    amendments: tuple[AmendedRounds, ...] = ()
 
 
 class ProgramAdvance(Struct, frozen=True):

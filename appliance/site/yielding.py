@@ -52,7 +52,7 @@ def find_final_order(site: Site, checkpoints: Path, study: str) -> dict[str, Any
         return None
 
     order.update(kind=FINAL_EVALUATION, base=final.digest, started_at=final.started_at, study_round=0, site=info.name)
-    order["is_rollback"] = final.is_rollback
+    order["amendments"] = msgspec.to_builtins(final.amendments)
     return order
 
 

@@ -237,11 +237,6 @@ class Lineage:
         return self._models[-1] if self._models else None
 
     @property
-    def ends_with_rollback(self) -> bool:
-        """Whether the newest model is an earlier one that was restored."""
-        return self.head is not None and self.head.rolled_back_to is not None
-
-    @property
     def last_entry(self) -> GlobalModel | None:
         """The newest entry: the final evaluation if there is one, otherwise the head."""
         return self._final_evaluation or self.head

@@ -1,7 +1,6 @@
 """The loop of ``federate`` and ``federate_trainer``, as a layer over ``Site.work``."""
 
 import contextlib
-import math
 import shutil
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -184,8 +183,8 @@ class FederatedLoop:
                 shutil.rmtree(earlier, ignore_errors=True)
 
         store = KeptStateStore(directory, self._kept, round_.revision)
-        if round_.is_rollback:
-            store.follow_rollback(round_.base, before=round_.number if round_.trains else math.inf)
+        for amendment in round_.amendments:
+            store.follow_rollback(amendment)
         return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:
@@ -418,9 +417,8 @@ class FederatedLoop:
         latest = max(saved, default=0)
         self._schedule.continue_after(round_, latest, is_amended=False)
         if not store.is_own(latest):
-            store.keep_for_rollback(latest, round_.base)
             store.save(latest)
-        store.remove_except(latest)
+        store.remove_except(latest, round_.amendments)
         store.remove_personal()  # of an end that an amendment has moved
         self._catch_up(round_, latest)
 

@@ -18,16 +18,15 @@ from appliance.site.pytorch.built_state import state_of
 from appliance.site.pytorch.lr_schedulers import unwrap
 from appliance.site.pytorch.revision import Revision
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
+from appliance.site.work_orders import AmendedRounds
 from appliance.site.wrapped_tensors import is_wrapper
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
-from appliance.system.files import fsync_directory, prepare_directory, remove, state_errors, write_atomically
+from appliance.system.files import prepare_directory, remove
 from appliance.system.own_files import find_own_files
 
 _MAGIC = b"p2pfl-node kept state 1\n"
 _FILE_PREFIX = "round-"
 _REVISION_PATTERN = "(-[0-9a-f]+)?"
-_BASE_PREFIX = "base-"
-_COPY_CHUNK_SIZE = 2**20
 NAMED_KEY = "named"
 """The named objects' states are stored among those of the generators. A state that release 0.7 stored has none."""
 
@@ -229,36 +228,33 @@ class KeptStateStore:
                 f"{path} does not fit the objects of keep ({error})", remedy="remove its directory"
             ) from error
 
-    def keep_for_rollback(self, round_: int, base: str) -> None:
-        """Keep the previous revision's state after a round, from which this one begins to train the model ``base``."""
-        sources = [path for path in self._paths(round_) if _revision_of(path) == self._revision.previous]
-        if not sources:  # a withdrawal has returned to this revision
-            return
-
-        kept = self.directory / f"{_base_prefix(base)}{sources[0].name}"
-        _link(sources[0], kept)
-        for other in find_own_files(self.directory, f"{_BASE_PREFIX}.+"):
-            if other != kept:
-                remove(other)
-
-    def follow_rollback(self, base: str, before: float) -> None:
-        """Return to the state that was kept for the model ``base``, if a round below ``before`` has replaced it."""
-        prefix = _base_prefix(base)
-        for kept in find_own_files(self.directory, f"{prefix}.+"):
-            restored = kept.with_name(kept.name.removeprefix(prefix))
-            later = {number for number in self.rounds() if number > _round_of(restored)}
-            if later and min(later) < before:
-                _link(kept, restored)
-                for number in sorted(later, reverse=True):  # the lowest last, so that a restart completes this
-                    self.remove(number)
+    def follow_rollback(self, amendment: AmendedRounds) -> None:
+        """Return to the state from before an amendment, if the later ones include a round that was discarded."""
+        later = sorted(number for number in self.rounds() if number > amendment.after)
+        if later and later[0] <= amendment.last_discarded:
+            for number in reversed(later):  # the lowest last, so that a restart completes this
+                self.remove(number)
 
     def remove(self, round_: int) -> None:
         for path in self._paths(round_):
             remove(path)
 
-    def remove_except(self, round_: int) -> None:
-        for other in self.rounds() - {round_}:
+    def remove_except(self, round_: int, amendments: Iterable[AmendedRounds] = ()) -> None:
+        """Remove the states of all other rounds, apart from the last one before each of the amendments."""
+        earlier = [number for number in self.rounds() if number <= round_]
+        bases = set()
+        for amendment in amendments:
+            bases.add(max((number for number in earlier if number <= amendment.after), default=round_))
+
+        for other in self.rounds() - bases - {round_}:
             self.remove(other)
+        for base in bases - {round_}:
+            self._remove_copy(base)
+
+    def _remove_copy(self, round_: int) -> None:
+        """Remove this revision's state of a round if the previous revision's, from which it was made, still exists."""
+        if self._revision.previous in map(_revision_of, self._paths(round_)):
+            remove(self._path(round_))
 
     def remove_personal(self) -> None:
         for directory in self.directory.glob(f"{PERSONAL_STATE_PREFIX}*"):
@@ -275,22 +271,6 @@ class KeptStateStore:
 
     def _paths(self, round_: int) -> list[Path]:
         return find_own_files(self.directory, f"{_FILE_PREFIX}{round_}{_REVISION_PATTERN}")
-
-
-def _base_prefix(base: str) -> str:
-    return f"{_BASE_PREFIX}{base.removeprefix('sha256:')}-"
-
-
-def _link(source: Path, target: Path) -> None:
-    """Give a state a second name, unless that exists. States are only ever replaced, so both can share their bytes."""
-    if target.exists():
-        return
-    try:
-        target.hardlink_to(source)
-    except OSError:  # the file system has no hard links
-        with state_errors("copy", source), source.open("rb") as file:
-            write_atomically(target, iter(lambda: file.read(_COPY_CHUNK_SIZE), b""))
-    fsync_directory(target.parent)
 
 
 def _round_of(path: Path) -> int:

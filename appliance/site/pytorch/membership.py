@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+import msgspec
 from msgspec import Struct
 
 from appliance.aggregation.script_metadata import ScriptMetadata
@@ -17,6 +18,7 @@ from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.revision import Revision
 from appliance.site.work import Work
+from appliance.site.work_orders import AmendedRounds
 
 
 class Membership(Struct, frozen=True):
@@ -73,8 +75,6 @@ class Round(Struct, frozen=True, kw_only=True):
     Attributes:
         run: tells this run of the study at this site from all others.
         number: ``Work.study_round``.
-        base: the digest of the work's global model, if it has one.
-        is_rollback: whether a rollback has restored that model.
         trains: whether the work is more than an evaluation.
         is_preliminary: whether the work precedes the training rounds, and not every site may get it.
         epochs, last: the study's ``training.epochs`` and ``rounds.last``.
@@ -90,8 +90,7 @@ class Round(Struct, frozen=True, kw_only=True):
     epochs: int
     last: int | None
     script: ScriptMetadata | None
-    base: str = ""
-    is_rollback: bool = False
+    amendments: tuple[AmendedRounds, ...] = ()
     revision: Revision = Revision()
     tries_amendment: bool = False
 
@@ -106,8 +105,7 @@ class Round(Struct, frozen=True, kw_only=True):
         return cls(
             run=f"{work.site}-{work.order['started_at']}",
             number=work.study_round,
-            base=work.base or "",
-            is_rollback=work.order.get("is_rollback", False),
+            amendments=msgspec.convert(work.order.get("amendments", ()), tuple[AmendedRounds, ...]),
             trains=bool(work.epochs),
             is_preliminary=work.kind in (INITIAL_MODEL, STATISTICS_ROUND),
             epochs=work.study["training"]["epochs"],

@@ -83,6 +83,7 @@ class PersonalSite:
                 self.forget()
                 raise OperatorError(f"this site has not trained since the study {self._study} was started again")
             order["base"] = final.digest
+            order["amendments"] = msgspec.to_builtins(final.amendments)
             trained_rounds = final.trained_rounds
 
         work = Work(self._site, order)

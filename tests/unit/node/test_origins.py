@@ -157,16 +157,3 @@ def test_statistics_round_that_counts_rows_is_no_training():
     assert not has_trained("node0")
     commit(node1="trainer")
     assert (has_trained("node0"), has_trained("node1")) == (True, False)
-
-
-@pytest.mark.parametrize("rolled_back_to", [None, 0])
-def test_order_tells_a_rollback_from_a_round_that_has_changed_nothing(rolled_back_to):
-    log = History()
-    assert log.submit("node0", log.request("a", None)) == ""
-    state = log.studies.by_name["a"]
-    first = log.next_proposal("a")
-    state.lineage = Lineage([first, replace(first, version=1, base=first.digest, rolled_back_to=rolled_back_to)])
-
-    order = build_work_order(log.studies, state, "node0", kind="train", round_=9, base=first.digest, min_updates=3)
-
-    assert (order.is_rollback is True) == (rolled_back_to is not None)

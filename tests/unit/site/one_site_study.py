@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import safetensors.torch
 import torch
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.aggregation.serialization import read_metadata, with_metadata
@@ -15,7 +16,7 @@ from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import KEPT_STATE_VARIABLE
 from appliance.site.pytorch.kept_state import KeptStateStore
-from appliance.site.work_orders import FinalModel, SiteInfo, WorkOrder
+from appliance.site.work_orders import AmendedRounds, FinalModel, SiteInfo, WorkOrder
 from appliance.trainer.loading.workspace import kept_state_path, revision_state_path
 from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from tests.end_to_end.process.waiting import until
@@ -42,8 +43,7 @@ class OneSiteStudy:
         self._folder = folder
         self.assignment = None
         self.models = {}
-        self.restored = None
-        """The model that a rollback has restored."""
+        self.amendments = ()
         self._rounds = rounds
         self._order_fields = order or {}
 
@@ -83,6 +83,7 @@ class OneSiteStudy:
         last = max(self.models)
         with Node(self._folder) as self.node:
             final = FinalModel(digest=self.node.models.put(self.models[last]), started_at=1.5, trained_rounds=last)
+            final = replace(final, amendments=self.amendments)
             self.node.queue.info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
             yield self
 
@@ -106,8 +107,7 @@ class OneSiteStudy:
         """Return the submitted weights; None if the test has paused the work."""
         digest = base and self.node.models.put(base)
         order = WorkOrder(kind, 1, digest, self.study, study_round=round_, site="a", started_at=1.5 if base else 0.0)
-        if base is not None and base is self.restored:
-            order = replace(order, is_rollback=True)
+        order = replace(order, amendments=self.amendments or UNSET)
         self.assignment = self.node.assign(replace(order, **self._order_fields))
         result = self.node.wait_for_result(self.assignment)
         assert self.assignment.ending != "stop"
@@ -127,6 +127,14 @@ class AmendedStudy(OneSiteStudy):
         current = self.study
         amends = Amends(current.revision + 1, self.first.digest, current.digest, reset)
         self.study = replace(current, amends=amends, rounds=Rounds(last=last or current.rounds.last))
+        self.amendments = (*self.amendments[-1:], AmendedRounds(after=max(self.models, default=0)))
+
+    def roll_back(self):
+        """Restore the model from which the latest amendment began."""
+        *earlier, latest = self.amendments
+        last = max(self.models)
+        self.models[last] = self.models[latest.after]
+        self.amendments = (*earlier, replace(latest, last_discarded=last))
 
     def training(self, *rounds):
         """Train these rounds, evaluate the latest model, and finish."""

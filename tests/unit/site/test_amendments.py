@@ -16,7 +16,8 @@ from appliance.protocol.study import Amends, Study
 from appliance.site import yielding
 from appliance.site.pytorch.amended_state import STATE_MISFIT
 from appliance.site.pytorch.kept_state import KeptObjects
-from appliance.site.work_orders import FinalModel, SiteInfo, WorkOrder
+from appliance.site.pytorch.personal_loop import PersonalLoop
+from appliance.site.work_orders import AmendedRounds, FinalModel, SiteInfo, WorkOrder
 from appliance.system.checksummed import write_checksummed
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy
@@ -279,7 +280,7 @@ def test_rollback_to_the_base_of_an_amendment_restores_the_kept_state(tmp_path, 
         study.study = study.first
     train(study, 4, lr=0.1 if case == "withdrawal first" else 9.0, epochs=6)
 
-    study.models[4] = study.restored = study.models[2]
+    study.roll_back()
     if case == "rollback first":
         train(study, 5, lr=9.0, epochs=6)
         del study.models[5]
@@ -287,6 +288,75 @@ def test_rollback_to_the_base_of_an_amendment_restores_the_kept_state(tmp_path, 
     run = train(study, *rounds, epochs=6)
     assert_same(run, expected)
     assert count_steps(run) == count_steps(expected)
+
+
+def expect_without_amendment(tmp_path, rounds, **settings):
+    with OneSiteStudy(tmp_path / "absent", rounds).running() as absent:
+        return script(absent, **settings)
+
+
+@pytest.mark.parametrize("missed", [3, 5])
+def test_rollback_restores_the_kept_state_of_a_site_that_has_missed_a_round(tmp_path, study, missed):
+    def train_unless_missed(round_, **settings):
+        if round_ == missed:
+            study.models[round_] = study.models[round_ - 1]
+        else:
+            train(study, round_, epochs=6, **settings)
+
+    later = [number for number in (5, 6) if number != missed]
+    expected = expect_without_amendment(tmp_path, [1, 2, *later], epochs=6)
+    train(study, 1, 2, epochs=6)
+    study.amend(last=6)
+    train_unless_missed(3, lr=9.0)
+    train_unless_missed(4, lr=9.0)
+
+    study.roll_back()
+    study.study = study.first
+    train_unless_missed(5)
+    run = train(study, 6, epochs=6)
+    assert_same(run, expected)
+    assert count_steps(run) == count_steps(expected)
+
+
+def test_amendment_that_has_committed_nothing_leaves_the_previous_one_its_rollback(tmp_path, study):
+    expected = expect_without_amendment(tmp_path, [1, 2, 4], epochs=4)
+    train(study, 1, 2)
+    study.amend()
+    train(study, 3, lr=9.0)
+    study.amend()
+    train(study, 4, lr=5.0)
+
+    del study.models[4]
+    study.amendments = study.amendments[:-1]
+    study.roll_back()
+    study.study = study.first
+    run = train(study, 4)
+    assert_same(run, expected)
+    assert count_steps(run) == count_steps(expected)
+
+
+def test_rollback_costs_one_further_state_on_the_disk(study):
+    train(study, 1, 2, epochs=6)
+    study.amend(last=6)
+    train(study, 3, 4, 5, 6, epochs=6)
+
+    rounds = sorted(int(path.name.split("-")[1]) for path in study.list_files() if path.name.startswith("round-"))
+    assert rounds == [2, 5, 6]
+
+
+def test_personal_epochs_after_a_missed_rollback_begin_with_the_restored_state(tmp_path, monkeypatch):
+    settings = {"schedule": "none", "personal_epochs": 1, "epochs": 5}
+    study = AmendedStudy(tmp_path, monkeypatch, last=2)
+    train(study, 1, 2, **{**settings, "epochs": 3})
+    study.amend(last=4)
+    with monkeypatch.context() as patch:
+        patch.setattr(PersonalLoop, "_finish", lambda *_: iter(()))  # the site is down when the study ends
+        train(study, 3, 4, **settings)
+
+    study.roll_back()
+    with study.finished():
+        run = script(study, **settings)
+    assert run.variables["count"] == 3, "two rounds and one personal epoch"
 
 
 def test_first_round_of_an_amendment_keeps_its_state_although_the_model_is_unchanged(study):
@@ -301,15 +371,15 @@ def test_first_round_of_an_amendment_keeps_its_state_although_the_model_is_uncha
     assert count_steps(run) == run.variables["count"] == 4
 
 
-@pytest.mark.parametrize("is_rollback", [False, True])
-def test_yielded_script_learns_whether_the_final_model_is_a_rollback(tmp_path, monkeypatch, is_rollback):
-    earlier = WorkOrder("train", 1, None, Study("s"), is_rollback=not is_rollback)
+def test_yielded_script_learns_of_a_rollback_before_the_studys_end(tmp_path, monkeypatch):
+    earlier = WorkOrder("train", 1, None, Study("s"), amendments=(AmendedRounds(after=2),))
     write_checksummed(yielding.yielded_path(tmp_path, "s"), yielding.YIELDED_MAGIC, msgspec.json.encode(earlier))
-    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, is_rollback=is_rollback)
+    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, amendments=(AmendedRounds(2, 4),))
     info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
     monkeypatch.setattr(yielding, "wait_for_studies", lambda _: info)
 
-    assert yielding.find_final_order(None, tmp_path, "s")["is_rollback"] is is_rollback
+    order = yielding.find_final_order(None, tmp_path, "s")
+    assert msgspec.convert(order, WorkOrder).amendments == final.amendments
 
 
 def test_trial_changes_no_file_and_runs_no_code_after_the_loop(study):

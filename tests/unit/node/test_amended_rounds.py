@@ -1,0 +1,76 @@
+"""A work order names the rounds of an amendment that a rollback has discarded, also long after that rollback."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.federation.studies.lineage import Lineage
+from appliance.node.handlers.round_orders import build_work_order
+from appliance.protocol.operator_requests import SetAmendment
+from appliance.site.work_orders import AmendedRounds
+from tests.unit.federation.studies.amended_run import NEW_CODE, STUDY, Run
+
+
+def amendments(run):
+    order = build_work_order(run.studies, run.state, "a", kind="train", round_=9, base=run.state.digest, min_updates=3)
+    return order.amendments or ()
+
+
+def amend(run, task):
+    amended = run.amend(task=task)
+    assert not run.submit("a", SetAmendment("s", amended.digest, "apply"))
+    return amended
+
+
+@pytest.fixture
+def run():
+    """Versions 2 and 3 are the rounds 1 and 2. The amendment has the versions 4 and 5."""
+    run = Run()
+    run.train(None, None)
+    assert amendments(run) == ()
+    amend(run, NEW_CODE)
+    run.train(None, None)
+    return run
+
+
+def test_rollback_to_the_base_stays_in_later_orders(run):
+    assert amendments(run) == (AmendedRounds(after=2),)
+    run.roll_back(3)
+    assert amendments(run) == (AmendedRounds(after=2, last_discarded=4),)
+
+    assert not run.submit("a", SetAmendment("s", run.state.digest, "withdraw"))
+    run.train(None, None)
+    assert amendments(run) == (AmendedRounds(after=2, last_discarded=4),)
+
+
+def test_rollback_to_such_a_rollback_discards_the_rounds_since(run):
+    run.roll_back(3)
+    run.train(None)
+    run.roll_back(6)
+    assert amendments(run) == (AmendedRounds(after=2, last_discarded=5),)
+
+
+@pytest.mark.parametrize("target", [2, 4])
+def test_rollback_to_another_model_discards_no_state(run, target):
+    run.roll_back(target)
+    assert amendments(run) == (AmendedRounds(after=2),)
+
+
+def test_rollback_to_a_round_that_has_changed_no_weight_discards_no_state(run):
+    models = list(run.state.lineage.models)
+    models[4] = replace(models[4], digest=models[3].digest)
+    models[5] = replace(models[5], base=models[3].digest)
+    run.state.lineage = Lineage(models)
+
+    run.roll_back(4)
+    assert amendments(run) == (AmendedRounds(after=2),)
+
+
+def test_previous_amendment_is_named_until_the_next_one_has_committed_a_model(run):
+    amended = amend(run, STUDY.task)
+    assert amendments(run) == (AmendedRounds(after=2), AmendedRounds(after=4))
+    assert not run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+    assert amendments(run) == (AmendedRounds(after=2),)
+
+    amend(run, STUDY.task)
+    run.train(None)
+    assert amendments(run) == (AmendedRounds(after=4),)
