@@ -62,7 +62,6 @@ def plant(cluster, name):
     return path
 
 
-@pytest.mark.ci_cases("script")
 @pytest.mark.parametrize(
     ("name", "task", "code"),
     [("script", SCRIPT_SETTINGS, SCRIPT), ("task", TASK_SETTINGS, TASK)],

@@ -82,7 +82,7 @@ async def test_owner_that_withholds_data_costs_seconds(tmp_path, kind, victims, 
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("sum-others")
 @pytest.mark.parametrize(("kind", "victims"), [("masked", "all"), ("masked", "one"), ("sum", "all"), ("sum", "others")])
 @on_virtual_time
 async def test_owner_that_claims_to_be_computing_forever_cannot_stop_the_study(tmp_path, kind, victims):

@@ -110,7 +110,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.ci_cases("state in the loss", "variable", "absolute path")
 @pytest.mark.parametrize("case", REFUSED)
 def test_script_that_learns_outside_the_call_is_refused(tmp_path, monkeypatch, case):
     pytest.importorskip("torch")

@@ -80,7 +80,6 @@ def test_alone_trains_each_site_without_averaging_and_a_mean_loss_names_no_winne
     assert all(site["gains"] == {"global_vs_alone": "unclear"} for site in sites)
 
 
-@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_personal_epochs_follow_the_remaining_rounds_and_count_in_training_alone():

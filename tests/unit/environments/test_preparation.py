@@ -328,7 +328,6 @@ def test_wheel_that_pip_rejects_gives_way_to_another_with_the_cause(site, server
     assert cause in " ".join(caplog.text.split())
 
 
-@pytest.mark.release
 def test_other_installed_pip_only_fetches_the_pinned_wheel(site, monkeypatch):
     other = dataclasses.replace(pip_process.find_installed_pip(), version="99")
     monkeypatch.setattr(pip_process, "find_installed_pip", lambda: other)

@@ -33,7 +33,6 @@ def group_of(rows_by_site, sites):
     return SiteGroup(sites=sites, reports=reports, pooled=total.metrics(by_class=True))
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_intervals_cover_93_to_97_percent():
     for metric, percent in coverage(rows=800, prevalence=0.3, runs=4000).items():

@@ -99,7 +99,6 @@ def site(tmp_path, monkeypatch):
         yield site
 
 
-@pytest.mark.release
 def test_script_that_keeps_its_state_repeats_only_the_unfinished_epoch_also_in_an_amended_study(site):
     digest = Study(name="s").digest
     amends = Amends(revision=2, first=digest, previous=digest)

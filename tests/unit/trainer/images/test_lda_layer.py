@@ -119,7 +119,6 @@ def test_layer_is_that_of_the_admitted_images_however_the_classes_are_divided():
         np.testing.assert_allclose(scale * weights, expected, atol=1e-3 * np.abs(expected).max())
 
 
-@pytest.mark.release
 def test_training_continues_from_the_layer_with_compression_and_hidden_row_counts():
     sites = mixed_sites()
     study = draft(sites, freeze=False)
