@@ -253,7 +253,8 @@ class KeptStateStore:
 
     def _remove_copy(self, round_: int) -> None:
         """Remove this revision's state of a round if the previous revision's, from which it was made, still exists."""
-        if self._revision.previous in map(_revision_of, self._paths(round_)):
+        revisions = {_revision_of(path) for path in self._paths(round_)}
+        if self._revision.previous in revisions:
             remove(self._path(round_))
 
     def remove_personal(self) -> None:
