@@ -9,7 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from appliance.aggregation.shared_persons import SharedPersons
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import DiskFullError, ErrorFields, OperatorError, PrivacyError, TrainerDiskFullError
-from appliance.common.ids import DataName, Digest, NodeName, Round, StudyName
+from appliance.common.ids import DataName, Digest, NodeName, Round, StudyName, Version
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
@@ -78,17 +78,18 @@ class RecordedStudy(Struct, frozen=True, kw_only=True):
         )
 
 
-class AmendedRounds(Struct, frozen=True):
-    """The training rounds of an amendment.
+class AmendmentStart(Struct, frozen=True):
+    """Where an amendment of a study began.
 
     Attributes:
-        after: the last round before the amendment.
-        last_discarded: the last round before the latest rollback to the model from which the amendment began; 0 if
-            there was no such rollback.
+        after: the last training round before the amendment.
+        rollback: the latest version that has restored the model from which the amendment began; 0 if none has.
+        can_be_undone: whether a further rollback to that model would restore the kept state.
     """
 
     after: int
-    last_discarded: int = 0
+    rollback: Version = 0
+    can_be_undone: bool = True
 
 
 class WorkOrder(Struct, frozen=True):
@@ -130,7 +131,7 @@ class WorkOrder(Struct, frozen=True):
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
-        amendments: set if the study has been amended; see ``find_amended_rounds``.
+        amendments: set if the study has been amended; see ``find_amendment_starts``.
         is_summing: set in the site API if the order belongs to the sums of the study's script (``SummingStudy``).
         totals: with ``first``, the digest of the transcript that ``federated_sum`` reads.
         protocol: always this release's protocol version. The site API documents it.
@@ -159,7 +160,7 @@ class WorkOrder(Struct, frozen=True):
     variant_of: Digest | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
-    amendments: tuple[AmendedRounds, ...] | UnsetType = UNSET
+    amendments: tuple[AmendmentStart, ...] | UnsetType = UNSET
     is_summing: bool | UnsetType = UNSET
     totals: Digest | UnsetType = UNSET
     protocol: int = PROTOCOL_VERSION
@@ -232,7 +233,7 @@ class FinalModel(Struct, frozen=True):
     started_at: float
     trained_rounds: int
     study: Digest | None = None
-    amendments: tuple[AmendedRounds, ...] = ()
+    amendments: tuple[AmendmentStart, ...] = ()
 
 
 class ProgramAdvance(Struct, frozen=True):

@@ -6,7 +6,7 @@ from appliance.common.ids import Digest, NodeName, Round, Version
 from appliance.federation.studies.ancestry import may_have_trained
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
-from appliance.node.handlers.amended_rounds import find_amended_rounds
+from appliance.node.handlers.amendment_rollbacks import find_amendment_starts
 from appliance.node.handlers.origins import find_site_origins, keeps_cohort
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, RoundKind
 from appliance.site.work_orders import WorkOrder
@@ -54,7 +54,7 @@ def build_work_order(
         min_updates=min_updates,
         origins=find_site_origins(studies.by_name, state, site),
         keeps_cohort=keeps_cohort(studies.by_name, state) or UNSET,
-        amendments=find_amended_rounds(state) or UNSET,
+        amendments=find_amendment_starts(state) or UNSET,
         has_trained=may_have_trained(state, site, ignored=_find_row_counts(state)),
         variant_of=UNSET if original is None else original.digest,
     )

@@ -183,8 +183,9 @@ class FederatedLoop:
                 shutil.rmtree(earlier, ignore_errors=True)
 
         store = KeptStateStore(directory, self._kept, round_.revision)
-        for amendment in round_.amendments:
-            store.follow_rollback(amendment)
+        if round_.trains or directory.exists():
+            for amendment in round_.amendments:
+                store.follow_rollback(amendment)
         return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:

@@ -18,15 +18,16 @@ from appliance.site.pytorch.built_state import state_of
 from appliance.site.pytorch.lr_schedulers import unwrap
 from appliance.site.pytorch.revision import Revision
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
-from appliance.site.work_orders import AmendedRounds
+from appliance.site.work_orders import AmendmentStart
 from appliance.site.wrapped_tensors import is_wrapper
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
-from appliance.system.files import prepare_directory, remove
+from appliance.system.files import prepare_directory, remove, write_atomically
 from appliance.system.own_files import find_own_files
 
 _MAGIC = b"p2pfl-node kept state 1\n"
 _FILE_PREFIX = "round-"
 _REVISION_PATTERN = "(-[0-9a-f]+)?"
+_ROLLBACK_PREFIX = "rollback-"
 NAMED_KEY = "named"
 """The named objects' states are stored among those of the generators. A state that release 0.7 stored has none."""
 
@@ -228,23 +229,30 @@ class KeptStateStore:
                 f"{path} does not fit the objects of keep ({error})", remedy="remove its directory"
             ) from error
 
-    def follow_rollback(self, amendment: AmendedRounds) -> None:
-        """Return to the state from before an amendment, if the later ones include a round that was discarded."""
-        later = sorted(number for number in self.rounds() if number > amendment.after)
-        if later and later[0] <= amendment.last_discarded:
-            for number in reversed(later):  # the lowest last, so that a restart completes this
+    def follow_rollback(self, amendment: AmendmentStart) -> None:
+        """Return to the state from before an amendment, once for each rollback. An empty file records that."""
+        records = find_own_files(self.directory, f"{_ROLLBACK_PREFIX}[0-9]+")
+        followed = max((int(path.name.removeprefix(_ROLLBACK_PREFIX)) for path in records), default=0)
+        if amendment.rollback <= followed:
+            return
+
+        for number in self.rounds():
+            if number > amendment.after:
                 self.remove(number)
+        prepare_directory(self.directory)
+        write_atomically(self.directory / f"{_ROLLBACK_PREFIX}{amendment.rollback}", b"")
 
     def remove(self, round_: int) -> None:
         for path in self._paths(round_):
             remove(path)
 
-    def remove_except(self, round_: int, amendments: Iterable[AmendedRounds] = ()) -> None:
-        """Remove the states of all other rounds, apart from the last one before each of the amendments."""
+    def remove_except(self, round_: int, amendments: Iterable[AmendmentStart] = ()) -> None:
+        """Remove the states of all other rounds, apart from those that a rollback of an amendment would need."""
         earlier = [number for number in self.rounds() if number <= round_]
         bases = set()
         for amendment in amendments:
-            bases.add(max((number for number in earlier if number <= amendment.after), default=round_))
+            if amendment.can_be_undone:
+                bases.add(max((number for number in earlier if number <= amendment.after), default=round_))
 
         for other in self.rounds() - bases - {round_}:
             self.remove(other)

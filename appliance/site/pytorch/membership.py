@@ -18,7 +18,7 @@ from appliance.site.pytorch.notices import print_line
 from appliance.site.pytorch.ranks import Ranks
 from appliance.site.pytorch.revision import Revision
 from appliance.site.work import Work
-from appliance.site.work_orders import AmendedRounds
+from appliance.site.work_orders import AmendmentStart
 
 
 class Membership(Struct, frozen=True):
@@ -90,7 +90,7 @@ class Round(Struct, frozen=True, kw_only=True):
     epochs: int
     last: int | None
     script: ScriptMetadata | None
-    amendments: tuple[AmendedRounds, ...] = ()
+    amendments: tuple[AmendmentStart, ...] = ()
     revision: Revision = Revision()
     tries_amendment: bool = False
 
@@ -105,7 +105,7 @@ class Round(Struct, frozen=True, kw_only=True):
         return cls(
             run=f"{work.site}-{work.order['started_at']}",
             number=work.study_round,
-            amendments=msgspec.convert(work.order.get("amendments", ()), tuple[AmendedRounds, ...]),
+            amendments=msgspec.convert(work.order.get("amendments", ()), tuple[AmendmentStart, ...]),
             trains=bool(work.epochs),
             is_preliminary=work.kind in (INITIAL_MODEL, STATISTICS_ROUND),
             epochs=work.study["training"]["epochs"],

@@ -16,7 +16,7 @@ from appliance.site.mapped_file import CHECKPOINTS_VARIABLE
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.own_model import KEPT_STATE_VARIABLE
 from appliance.site.pytorch.kept_state import KeptStateStore
-from appliance.site.work_orders import AmendedRounds, FinalModel, SiteInfo, WorkOrder
+from appliance.site.work_orders import AmendmentStart, FinalModel, SiteInfo, WorkOrder
 from appliance.trainer.loading.workspace import kept_state_path, revision_state_path
 from appliance.trainer.programs.yielded_scripts import YieldedScripts
 from tests.end_to_end.process.waiting import until
@@ -127,14 +127,14 @@ class AmendedStudy(OneSiteStudy):
         current = self.study
         amends = Amends(current.revision + 1, self.first.digest, current.digest, reset)
         self.study = replace(current, amends=amends, rounds=Rounds(last=last or current.rounds.last))
-        self.amendments = (*self.amendments[-1:], AmendedRounds(after=max(self.models, default=0)))
+        self.amendments = (*self.amendments, AmendmentStart(after=max(self.models, default=0)))
 
     def roll_back(self):
         """Restore the model from which the latest amendment began."""
         *earlier, latest = self.amendments
         last = max(self.models)
         self.models[last] = self.models[latest.after]
-        self.amendments = (*earlier, replace(latest, last_discarded=last))
+        self.amendments = (*earlier, replace(latest, rollback=last + 1))
 
     def training(self, *rounds):
         """Train these rounds, evaluate the latest model, and finish."""

@@ -17,7 +17,7 @@ from appliance.site import yielding
 from appliance.site.pytorch.amended_state import STATE_MISFIT
 from appliance.site.pytorch.kept_state import KeptObjects
 from appliance.site.pytorch.personal_loop import PersonalLoop
-from appliance.site.work_orders import AmendedRounds, FinalModel, SiteInfo, WorkOrder
+from appliance.site.work_orders import AmendmentStart, FinalModel, SiteInfo, WorkOrder
 from appliance.system.checksummed import write_checksummed
 from p2pfl_node import federate
 from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy
@@ -318,6 +318,30 @@ def test_rollback_restores_the_kept_state_of_a_site_that_has_missed_a_round(tmp_
     assert count_steps(run) == count_steps(expected)
 
 
+def test_rollback_discards_an_interrupted_round_that_the_site_does_not_repeat(study):
+    train(study, 1, 2, epochs=6)
+    study.amend(last=6)
+    study.models[3] = study.models[2]
+    train(study, 4, lr=9.0, epochs=6)
+
+    del study.models[4]
+    study.roll_back()
+    study.study = study.first
+    assert train(study, 5, epochs=6).variables["count"] == 3
+    assert train(study, 6, epochs=6).variables["count"] == 4, "a restart does not follow the rollback again"
+
+
+def test_site_follows_a_rollback_that_it_has_missed_although_another_amendment_has_begun(study):
+    train(study, 1, 2, epochs=6)
+    study.amend(last=6)
+    train(study, 3, 4, lr=9.0, epochs=6)
+    study.roll_back()
+    study.amendments = (replace(study.amendments[0], can_be_undone=False),)
+    study.amend()
+
+    assert train(study, 6, epochs=6).variables["count"] == 3
+
+
 def test_amendment_that_has_committed_nothing_leaves_the_previous_one_its_rollback(tmp_path, study):
     expected = expect_without_amendment(tmp_path, [1, 2, 4], epochs=4)
     train(study, 1, 2)
@@ -372,9 +396,9 @@ def test_first_round_of_an_amendment_keeps_its_state_although_the_model_is_uncha
 
 
 def test_yielded_script_learns_of_a_rollback_before_the_studys_end(tmp_path, monkeypatch):
-    earlier = WorkOrder("train", 1, None, Study("s"), amendments=(AmendedRounds(after=2),))
+    earlier = WorkOrder("train", 1, None, Study("s"), amendments=(AmendmentStart(after=2),))
     write_checksummed(yielding.yielded_path(tmp_path, "s"), yielding.YIELDED_MAGIC, msgspec.json.encode(earlier))
-    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, amendments=(AmendedRounds(2, 4),))
+    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, amendments=(AmendmentStart(2, 4),))
     info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
     monkeypatch.setattr(yielding, "wait_for_studies", lambda _: info)
 

@@ -1,4 +1,4 @@
-"""A work order names the rounds of an amendment that a rollback has discarded, also long after that rollback."""
+"""A work order names the rollback that has undone an amendment, also long after it."""
 
 import pytest
 from msgspec.structs import replace
@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from appliance.federation.studies.lineage import Lineage
 from appliance.node.handlers.round_orders import build_work_order
 from appliance.protocol.operator_requests import SetAmendment
-from appliance.site.work_orders import AmendedRounds
+from appliance.site.work_orders import AmendmentStart
 from tests.unit.federation.studies.amended_run import NEW_CODE, STUDY, Run
 
 
@@ -33,26 +33,26 @@ def run():
 
 
 def test_rollback_to_the_base_stays_in_later_orders(run):
-    assert amendments(run) == (AmendedRounds(after=2),)
+    assert amendments(run) == (AmendmentStart(after=2),)
     run.roll_back(3)
-    assert amendments(run) == (AmendedRounds(after=2, last_discarded=4),)
+    assert amendments(run) == (AmendmentStart(after=2, rollback=6),)
 
     assert not run.submit("a", SetAmendment("s", run.state.digest, "withdraw"))
     run.train(None, None)
-    assert amendments(run) == (AmendedRounds(after=2, last_discarded=4),)
+    assert amendments(run) == (AmendmentStart(after=2, rollback=6),)
 
 
 def test_rollback_to_such_a_rollback_discards_the_rounds_since(run):
     run.roll_back(3)
     run.train(None)
     run.roll_back(6)
-    assert amendments(run) == (AmendedRounds(after=2, last_discarded=5),)
+    assert amendments(run) == (AmendmentStart(after=2, rollback=8),)
 
 
 @pytest.mark.parametrize("target", [2, 4])
 def test_rollback_to_another_model_discards_no_state(run, target):
     run.roll_back(target)
-    assert amendments(run) == (AmendedRounds(after=2),)
+    assert amendments(run) == (AmendmentStart(after=2),)
 
 
 def test_rollback_to_a_round_that_has_changed_no_weight_discards_no_state(run):
@@ -62,15 +62,26 @@ def test_rollback_to_a_round_that_has_changed_no_weight_discards_no_state(run):
     run.state.lineage = Lineage(models)
 
     run.roll_back(4)
-    assert amendments(run) == (AmendedRounds(after=2),)
+    assert amendments(run) == (AmendmentStart(after=2),)
+
+
+def test_rollback_stays_in_the_orders_of_a_later_amendment(run):
+    run.roll_back(3)
+    amend(run, STUDY.task)
+    run.train(None)
+    undone = AmendmentStart(after=2, rollback=6, can_be_undone=False)
+    assert amendments(run) == (undone, AmendmentStart(after=4))
+
+    run.roll_back(3)
+    assert amendments(run) == (undone, AmendmentStart(after=4, rollback=8))
 
 
 def test_previous_amendment_is_named_until_the_next_one_has_committed_a_model(run):
     amended = amend(run, STUDY.task)
-    assert amendments(run) == (AmendedRounds(after=2), AmendedRounds(after=4))
+    assert amendments(run) == (AmendmentStart(after=2), AmendmentStart(after=4))
     assert not run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
-    assert amendments(run) == (AmendedRounds(after=2),)
+    assert amendments(run) == (AmendmentStart(after=2),)
 
     amend(run, STUDY.task)
     run.train(None)
-    assert amendments(run) == (AmendedRounds(after=4),)
+    assert amendments(run) == (AmendmentStart(after=4),)
