@@ -17,7 +17,7 @@ jobs:
   make:
     name: ${{ matrix.targets }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 45
     container:
       image: python:3.14-bookworm
       # Tests create namespaces and loop devices. The init process reaps the orphans of killed nodes.

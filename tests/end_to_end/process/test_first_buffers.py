@@ -49,7 +49,6 @@ def start(cluster, name, difference):
     cluster.run("study", "start", f"{name}.toml")
 
 
-@pytest.mark.release
 def test_author_learns_which_buffer_differs(cluster):
     start(cluster, "differing", 0.25)
 

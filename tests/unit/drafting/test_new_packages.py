@@ -194,7 +194,6 @@ def test_requirement_that_a_study_cannot_have_is_refused_with_its_line(line, cau
     assert "secret" not in str(raised.value)
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_versions_come_from_the_active_environment_if_the_site_lacks_the_packages(monkeypatch):
     site_packages = make_environment()

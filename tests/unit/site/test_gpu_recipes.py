@@ -32,7 +32,6 @@ def test_deepspeed_gives_fedavg_with_and_without_kills(tmp_path_factory, notices
     assert not notices
 
 
-@pytest.mark.release
 def test_restarts_on_the_simulated_gpu(tmp_path):
     """It needs a process of its own, because PyTorch can't remove the device."""
     tests = ["-p", "tests.gpu.simulated_gpu", "-p", "no:cacheprovider", "tests/gpu/test_restarts.py"]

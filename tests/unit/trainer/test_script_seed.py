@@ -103,7 +103,6 @@ def test_scripts_own_seed_continues_in_the_loop(run):
     assert first == second
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_spawned_ranks_get_the_seed_until_their_loop_and_a_pools_workers_do_not(run, tmp_path):
     drawn = run(WORKERS)
