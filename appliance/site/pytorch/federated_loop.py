@@ -183,6 +183,7 @@ class FederatedLoop:
                 shutil.rmtree(earlier, ignore_errors=True)
 
         store = KeptStateStore(directory, self._kept, round_.revision)
+        # An evaluation must not create the directory, or the first training would skip the removal above.
         if round_.trains or directory.exists():
             for amendment in round_.amendments:
                 store.follow_rollback(amendment)

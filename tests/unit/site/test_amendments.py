@@ -270,8 +270,7 @@ def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
 @pytest.mark.parametrize("case", ["withdrawal first", "rollback first", "finished"])
 def test_rollback_to_the_base_of_an_amendment_restores_the_kept_state(tmp_path, study, case):
     rounds = [] if case == "finished" else [5, 5, 6]
-    with OneSiteStudy(tmp_path / "absent", [1, 2, *rounds]).running() as absent:
-        expected = script(absent, epochs=6)
+    expected = expect_without_amendment(tmp_path, [1, 2, *rounds], epochs=6)
 
     train(study, 1, 2, epochs=6)
     study.amend(last=6)
