@@ -36,7 +36,7 @@ def noisy_means(
         mean = np.empty(len(sums), np.float64 if parameter.dtype == torch.float64 else np.float32)
         for start in range(0, len(sums), _BLOCK_SIZE):
             block = slice(start, start + _BLOCK_SIZE)
-            grid_units = np.rint(np.multiply(sums[block], 1 / grid_step, dtype=np.float64))
+            grid_units = np.rint(sums[block].astype(np.float64) * (1 / grid_step))
             grid_units += np.rint(rng.normal(len(grid_units)) * (noise_multiplier / grid_step))
             mean[block] = grid_units * (grid_step / expected_batch_size)
         means.append(torch.empty_like(parameter).copy_(torch.from_numpy(mean).view(total.shape)))
