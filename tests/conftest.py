@@ -1,5 +1,6 @@
 """Options and hooks for the whole test suite."""
 
+import atexit
 import gc
 import os
 import signal
@@ -60,6 +61,7 @@ def pytest_collection():
 
 
 def pytest_sessionfinish() -> None:
-    # pytest and the interpreter would each traverse the remaining objects several times.
+    # pytest would traverse the remaining objects several times.
     gc.collect()
     gc.freeze()
+    atexit.register(gc.unfreeze)  # otherwise Triton reports its objects as leaked
