@@ -168,6 +168,7 @@ def test_amendment_of_a_comment_gives_the_uninterrupted_model_despite_a_killed_l
         verify_evidence(cluster, "amended")
 
 
+@pytest.mark.release
 def test_failed_script_is_corrected_from_a_released_traceback_and_a_late_site_joins(tmp_path):
     sites = [*FIRST_SITES, "node3"]
     with asking_cluster(tmp_path, nodes=5) as cluster:

@@ -138,7 +138,7 @@ def check_site(cluster, site):
     assert len(steps) <= ROUNDS * round(1 / rate)
 
 
-@pytest.mark.ci_cases("script-pause")
+@pytest.mark.release
 @pytest.mark.parametrize("case", ["script-pause", "node-trainer-script"])
 def test_reported_epsilon_covers_the_steps_that_ran_and_a_spent_study_ends(tmp_path, case):
     with contextlib.closing(InterruptedCluster(tmp_path)) as cluster:

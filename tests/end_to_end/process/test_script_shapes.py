@@ -242,7 +242,7 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-@pytest.mark.ci_cases(*(f"{shape.name}-1" for shape in SHAPES))
+@pytest.mark.ci_cases("steps-1", "two_networks-1", "resuming-1", "ddp-1", "accelerated-1")
 @pytest.mark.parametrize("kill_count", [1, 10])
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.name)
 def test_script_gets_the_model_of_plain_fedavg_with_and_without_kills(cluster, shape, kill_count):

@@ -15,12 +15,12 @@ from tests.end_to_end.process.script_cluster import ScriptCluster
 TIMEOUT_S = 600
 """Each wait also has its own timeout. A scenario takes several times longer when another runs in parallel."""
 SHARED_CLUSTERS = ("shared_cluster", "script_cluster")
-LONGEST_FILE = Path(__file__).with_name("test_tutorials.py")
+LONGEST_FILES = [Path(__file__).with_name(name) for name in ("test_releases.py", "test_tutorials.py")]
 
 
 def pytest_collection_modifyitems(items):
     """Start the longest stories early. Otherwise one worker runs them after the other has finished."""
-    items.sort(key=lambda item: item.path != LONGEST_FILE)
+    items.sort(key=lambda item: item.path not in LONGEST_FILES)
 
 
 def pytest_itemcollected(item):

@@ -123,7 +123,7 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
-@pytest.mark.ci_cases("sum-1")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["sum-1", "upgraded", "sum-7"])
 def test_cluster_that_was_upgraded_or_killed_with_a_committed_sum_trains_on(name: str, tmp_path: Path) -> None:
     shutil.unpack_archive(HERE / "upgraded/6cb9b9b3.tar.xz", tmp_path, **DATA_FILTER)

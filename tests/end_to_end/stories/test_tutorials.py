@@ -28,6 +28,7 @@ def _count_terminal_lines(printed: str) -> int:
     return sum(len(textwrap.wrap(line, width=80)) or 1 for line in printed.splitlines())
 
 
+@pytest.mark.release
 def test_first_project_leads_quietly_from_founding_into_the_second_year(tmp_path: Path) -> None:
     """The test confirms the fingerprint, and lowers the number of rounds."""
     page = "tutorials/first-project.md"

@@ -158,6 +158,7 @@ def test_paused_study_resumes_after_the_upgrade_and_a_site_can_go_back_before(tm
         check_study_ends_with_fedavg(cluster)
 
 
+@pytest.mark.release
 def test_running_study_waits_under_a_leader_of_the_last_release_and_then_continues(tmp_path):
     with training_cluster(tmp_path) as cluster:
         leader = cluster.leader()
