@@ -85,11 +85,13 @@ class AmendmentStart(Struct, frozen=True):
         after: the last training round before the amendment.
         rollback: the latest version that has restored the model from which the amendment began; 0 if none has.
         can_be_undone: whether a further rollback to that model would restore the kept state.
+        discarded_rounds: the number of training rounds between ``after`` and ``rollback``.
     """
 
     after: int
     rollback: Version = 0
     can_be_undone: bool = True
+    discarded_rounds: int = 0
 
 
 class WorkOrder(Struct, frozen=True):

@@ -24,10 +24,12 @@ def find_amendment_starts(state: StudyState) -> tuple[AmendmentStart, ...]:
         if following is not None:
             models = [model for model in models if model.version <= following.base_version]
 
+        rollback = _find_latest_rollback(revision, models)
         start = AmendmentStart(
             after=revision.trained_rounds,
-            rollback=_find_latest_rollback(revision, models),
+            rollback=rollback,
             can_be_undone=index >= first_undoable,
+            discarded_rounds=_count_discarded_rounds(state, revision, rollback),
         )
         if start.rollback or start.can_be_undone:
             starts.append(start)
@@ -48,3 +50,11 @@ def _find_latest_rollback(revision: Revision, later_models: Iterable[GlobalModel
         if target <= revision.base_version or target in rollbacks:
             rollbacks.append(model.version)
     return max(rollbacks, default=0)
+
+
+def _count_discarded_rounds(state: StudyState, revision: Revision, rollback: Version) -> int:
+    if not rollback:
+        return 0
+
+    rounds = [round_ for version, round_ in state.study_rounds() if round_ and version < rollback]
+    return max([revision.trained_rounds, *rounds]) - revision.trained_rounds

@@ -460,8 +460,9 @@ class FederatedLoop:
             behind = [each for each in behind if not is_steppable(each)]
             self._step_schedulers(round_, saved_round, round_.number - 1)
 
-        missed = round_.number - 1 - saved_round
-        if missed and behind:
+        discarded = sum(each.discarded_rounds for each in round_.amendments if each.after >= saved_round)
+        missed = round_.number - 1 - saved_round - discarded
+        if missed > 0 and behind:
             self._notices.add(
                 "schedule-behind",
                 f"in round {round_.number}, this site lacked the state of {missed} of the earlier rounds, so a "

@@ -188,6 +188,7 @@ class KeptStateStore:
 
     Round 0 is the state before any training. Each revision writes its own files, so that a withdrawal finds the
     previous revision's state unchanged. The state on which the latest amendment began stays too, for a rollback.
+    So does the amendment's copy of it, because a running script can't build its reset and added objects again.
     """
 
     def __init__(self, directory: Path, objects: KeptObjects, revision: Revision | None = None) -> None:
@@ -256,14 +257,6 @@ class KeptStateStore:
 
         for other in self.rounds() - bases - {round_}:
             self.remove(other)
-        for base in bases - {round_}:
-            self._remove_copy(base)
-
-    def _remove_copy(self, round_: int) -> None:
-        """Remove this revision's state of a round if the previous revision's, from which it was made, still exists."""
-        revisions = {_revision_of(path) for path in self._paths(round_)}
-        if self._revision.previous in revisions:
-            remove(self._path(round_))
 
     def remove_personal(self) -> None:
         for directory in self.directory.glob(f"{PERSONAL_STATE_PREFIX}*"):

@@ -63,7 +63,10 @@ class PersonalLoop(FederatedLoop):
             store = self._open_store(membership, start.round)
             if self._work is not None:
                 self._first_buffers.prepare(self._work, start.round, store.directory)
-            saved_round = max(self._ranks.intersect(store.rounds()), default=None)
+            saved = self._ranks.intersect(store.rounds())
+            if start.trained_rounds is not None:  # a withdrawn amendment may have begun a further round
+                saved = {number for number in saved if number <= start.trained_rounds}
+            saved_round = max(saved, default=None)
             if saved_round is None:
                 raise OperatorError(f"the personal epochs can't begin, because {store.directory} has lost its state")
             self._load_state(store, saved_round, start.round)

@@ -13,8 +13,8 @@ from appliance.trainer_jobs.job import Caller, Job
 from appliance.trainer_jobs.trainer_directory import trainer_dir
 
 _NO_MODEL = (
-    "this site has no model of its own for this study. The trainer stores one at the end of a study whose script it "
-    "runs, if that has personal_epochs= or local=. Remove --own to export the global model"
+    "this site has no model of its own for this study. The trainer stores one at the end of a study whose latest "
+    "script it has run, if that has personal_epochs= or local=. Remove --own to export the global model"
 )
 
 

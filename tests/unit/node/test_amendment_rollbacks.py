@@ -35,18 +35,18 @@ def run():
 def test_rollback_to_the_base_stays_in_later_orders(run):
     assert amendments(run) == (AmendmentStart(after=2),)
     run.roll_back(3)
-    assert amendments(run) == (AmendmentStart(after=2, rollback=6),)
+    assert amendments(run) == (AmendmentStart(after=2, rollback=6, discarded_rounds=2),)
 
     assert not run.submit("a", SetAmendment("s", run.state.digest, "withdraw"))
     run.train(None, None)
-    assert amendments(run) == (AmendmentStart(after=2, rollback=6),)
+    assert amendments(run) == (AmendmentStart(after=2, rollback=6, discarded_rounds=2),)
 
 
 def test_rollback_to_such_a_rollback_discards_the_rounds_since(run):
     run.roll_back(3)
     run.train(None)
     run.roll_back(6)
-    assert amendments(run) == (AmendmentStart(after=2, rollback=8),)
+    assert amendments(run) == (AmendmentStart(after=2, rollback=8, discarded_rounds=3),)
 
 
 @pytest.mark.parametrize("target", [2, 4])
@@ -69,11 +69,11 @@ def test_rollback_stays_in_the_orders_of_a_later_amendment(run):
     run.roll_back(3)
     amend(run, STUDY.task)
     run.train(None)
-    undone = AmendmentStart(after=2, rollback=6, can_be_undone=False)
+    undone = AmendmentStart(after=2, rollback=6, can_be_undone=False, discarded_rounds=2)
     assert amendments(run) == (undone, AmendmentStart(after=4))
 
     run.roll_back(3)
-    assert amendments(run) == (undone, AmendmentStart(after=4, rollback=8))
+    assert amendments(run) == (undone, AmendmentStart(after=4, rollback=8, discarded_rounds=1))
 
 
 def test_previous_amendment_is_named_until_the_next_one_has_committed_a_model(run):

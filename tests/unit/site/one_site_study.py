@@ -134,7 +134,8 @@ class AmendedStudy(OneSiteStudy):
         *earlier, latest = self.amendments
         last = max(self.models)
         self.models[last] = self.models[latest.after]
-        self.amendments = (*earlier, replace(latest, rollback=last + 1))
+        undone = replace(latest, rollback=last + 1, discarded_rounds=last - latest.after)
+        self.amendments = (*earlier, undone)
 
     def training(self, *rounds):
         """Train these rounds, evaluate the latest model, and finish."""

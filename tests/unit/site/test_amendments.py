@@ -358,13 +358,30 @@ def test_amendment_that_has_committed_nothing_leaves_the_previous_one_its_rollba
     assert count_steps(run) == count_steps(expected)
 
 
-def test_rollback_costs_one_further_state_on_the_disk(study):
+def test_running_script_returns_to_the_objects_that_its_amendment_has_reset(study, monkeypatch, notices):
+    ask = study._ask
+
+    def roll_back_before_round_5(kind, round_, base):
+        if round_ == 5:
+            study.roll_back()
+        return ask(kind, round_, base)
+
+    train(study, 1, 2, epochs=6)
+    study.amend(last=6, reset=("Adam", "dict"))
+    monkeypatch.setattr(study, "_ask", roll_back_before_round_5)
+    run = train(study, 3, 4, 5, epochs=6)
+
+    assert count_steps(run) == run.variables["count"] == 1
+    assert not [notice for notice in notices if "behind" in notice]
+
+
+def test_rollback_costs_two_further_states_on_the_disk(study):
     train(study, 1, 2, epochs=6)
     study.amend(last=6)
     train(study, 3, 4, 5, 6, epochs=6)
 
     rounds = sorted(int(path.name.split("-")[1]) for path in study.list_files() if path.name.startswith("round-"))
-    assert rounds == [2, 5, 6]
+    assert rounds == [2, 2, 5, 6]
 
 
 def test_personal_epochs_after_a_missed_rollback_begin_with_the_restored_state(tmp_path, monkeypatch):
@@ -379,6 +396,23 @@ def test_personal_epochs_after_a_missed_rollback_begin_with_the_restored_state(t
     study.roll_back()
     with study.finished():
         run = script(study, **settings)
+    assert run.variables["count"] == 3, "two rounds and one personal epoch"
+
+
+def test_personal_epochs_ignore_the_round_of_a_withdrawn_extension(tmp_path, monkeypatch):
+    study = AmendedStudy(tmp_path, monkeypatch, last=2)
+    settings = {"schedule": "none", "personal_epochs": 1}
+    with monkeypatch.context() as patch:
+        patch.setattr(PersonalLoop, "_finish", lambda *_: iter(()))  # they wait for the training hours
+        train(study, 1, 2, epochs=3, **settings)
+        study.amend(last=4)
+        train(study, 3, epochs=5, **settings)
+
+    del study.models[3]
+    study.amendments = ()
+    study.study = study.first
+    with study.finished():
+        run = script(study, epochs=3, **settings)
     assert run.variables["count"] == 3, "two rounds and one personal epoch"
 
 
