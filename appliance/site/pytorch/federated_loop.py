@@ -232,7 +232,9 @@ class FederatedLoop:
     def _try_kept_state(self, membership: Membership, round_: Round) -> None:
         directories = membership.find_state_directories(self._ranks)
         store = KeptStateStore(directories[-1] if directories else membership.checkpoints, self._kept, round_.revision)
-        latest = max(self._ranks.intersect(store.rounds()), default=0)
+        # A later state is that of a withdrawn amendment.
+        saved = self._ranks.intersect(store.previous_rounds()) or self._ranks.intersect(store.rounds())
+        latest = max(saved, default=0)
         if latest:
             self._load_state(store, latest, round_)
 

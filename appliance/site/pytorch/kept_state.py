@@ -204,6 +204,10 @@ class KeptStateStore:
     def rounds(self) -> set[int]:
         return saved_rounds(self.directory)
 
+    def previous_rounds(self) -> set[int]:
+        """Return the rounds whose states the previous revision has saved."""
+        return {number for number in self.rounds() if self._revision.previous in map(_revision_of, self._paths(number))}
+
     def save(self, round_: int) -> None:
         prepare_directory(self.directory)
         write_checksummed(self._path(round_), _MAGIC, *self._objects.encode())

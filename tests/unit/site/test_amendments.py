@@ -470,6 +470,18 @@ def test_trial_names_the_object_that_needs_a_reset(study, before, after, name):
     assert train(study, 3, **after).variables["count"] == 3
 
 
+def test_trial_ignores_the_round_of_a_withdrawn_amendment(study):
+    train(study, 1, 2)
+    study.amend(reset=("SGD",))
+    train(study, 3, kind=SGD)
+
+    del study.models[3]
+    study.amendments = ()
+    study.study = study.first
+    study.amend()
+    assert try_amendment(study, kind=SGD).kind == STATE_MISFIT
+
+
 def test_reset_applies_once(study):
     train(study, 1, 2)
     study.amend(reset=("0",))
