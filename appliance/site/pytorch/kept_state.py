@@ -206,7 +206,8 @@ class KeptStateStore:
 
     def previous_rounds(self) -> set[int]:
         """Return the rounds whose states the previous revision has saved."""
-        return {number for number in self.rounds() if self._revision.previous in map(_revision_of, self._paths(number))}
+        paths = [path for number in self.rounds() for path in self._paths(number)]
+        return {_round_of(path) for path in paths if _revision_of(path) == self._revision.previous}
 
     def save(self, round_: int) -> None:
         prepare_directory(self.directory)
