@@ -12,7 +12,7 @@ from bench.peers.contender import PARTICIPANTS, ModelRecord, RunConfig
 from bench.peers.environments import Environment
 from bench.peers.programs import Programs
 
-VERSION = "1.41.0"
+VERSION = "1.47.0"
 ENVIRONMENT = Environment("flower", (f"flwr=={VERSION}", "numpy"), "import flwr.serverapp")
 SUPERLINK = "superlink"
 SUPERNODES_READY_S = 12.0
