@@ -284,9 +284,10 @@ def _withdraw(api: NodeApi, details: StudyDetails) -> None:
         click.echo(f"Withdrew the pending amendment of {name}.")
         return
 
-    withdrawn = details.revisions[-1]
-    # The withdrawal may have waited for the end of a round.
-    withdrawn = next((each for each in api.study(name).revisions if each.number == withdrawn.number), withdrawn)
+    # The withdrawal may have waited for the end of a round. It removes a revision that has committed no model.
+    current = {revision.number: revision for revision in api.study(name).revisions}
+    before = details.revisions[-1]
+    withdrawn = current.get(before.number, before)
     click.echo(f"Withdrew revision {withdrawn.number} of {name}. The study has its earlier settings again.")
     if withdrawn.last_round >= withdrawn.first_round:
         text = f"The models of rounds {withdrawn.first_round} to {withdrawn.last_round} stay. To discard them too:"

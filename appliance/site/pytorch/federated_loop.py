@@ -232,7 +232,7 @@ class FederatedLoop:
     def _try_kept_state(self, membership: Membership, round_: Round) -> None:
         directories = membership.find_state_directories(self._ranks)
         store = KeptStateStore(directories[-1] if directories else membership.checkpoints, self._kept, round_.revision)
-        # A later state is that of a withdrawn amendment.
+        # Prefer the revision in effect, because a withdrawn amendment may have saved a later round.
         saved = self._ranks.intersect(store.previous_rounds()) or self._ranks.intersect(store.rounds())
         latest = max(saved, default=0)
         if latest:
