@@ -82,12 +82,14 @@ class AmendmentStart(Struct, frozen=True):
     """Where an amendment of a study began.
 
     Attributes:
+        study: the digest of the amended settings.
         after: the last training round before the amendment.
         rollback: the latest version that has restored the model from which the amendment began; 0 if none has.
         can_be_undone: whether a further rollback to that model would restore the kept state.
         discarded_rounds: the number of training rounds between ``after`` and ``rollback``.
     """
 
+    study: Digest
     after: int
     rollback: Version = 0
     can_be_undone: bool = True

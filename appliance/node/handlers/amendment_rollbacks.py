@@ -11,7 +11,7 @@ from appliance.site.work_orders import AmendmentStart
 
 
 def find_amendment_starts(state: StudyState) -> tuple[AmendmentStart, ...]:
-    """Describe the amendments that a rollback has undone or can still undo, oldest first."""
+    """Describe the amendments in the study's history, oldest first."""
     amendments = state.progress.amendments
     revisions = [revision for revision in amendments.revisions[1:] if not revision.is_withdrawal]
     # While the latest amendment has committed nothing, its withdrawal makes the previous one the latest again.
@@ -26,13 +26,13 @@ def find_amendment_starts(state: StudyState) -> tuple[AmendmentStart, ...]:
 
         rollback = _find_latest_rollback(revision, models)
         start = AmendmentStart(
+            study=revision.study.digest,
             after=revision.trained_rounds,
             rollback=rollback,
             can_be_undone=index >= first_undoable,
             discarded_rounds=_count_discarded_rounds(state, revision, rollback),
         )
-        if start.rollback or start.can_be_undone:
-            starts.append(start)
+        starts.append(start)
     return tuple(starts)
 
 

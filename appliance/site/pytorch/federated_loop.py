@@ -183,6 +183,7 @@ class FederatedLoop:
                 shutil.rmtree(earlier, ignore_errors=True)
 
         store = KeptStateStore(directory, self._kept, round_.revision)
+        store.remove_withdrawn(round_.amendments)
         # An evaluation must not create the directory, or the first training would skip the removal above.
         if round_.trains or directory.exists():
             for amendment in round_.amendments:

@@ -16,7 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.site.own_model import PERSONAL_STATE_PREFIX
 from appliance.site.pytorch.built_state import state_of
 from appliance.site.pytorch.lr_schedulers import unwrap
-from appliance.site.pytorch.revision import Revision
+from appliance.site.pytorch.revision import Revision, key_of
 from appliance.site.pytorch.state_encoding import decode_state, encode_state
 from appliance.site.work_orders import AmendmentStart
 from appliance.site.wrapped_tensors import is_wrapper
@@ -234,6 +234,17 @@ class KeptStateStore:
             raise OperatorError(
                 f"{path} does not fit the objects of keep ({error})", remedy="remove its directory"
             ) from error
+
+    def remove_withdrawn(self, history: Iterable[AmendmentStart]) -> None:
+        """Remove the trained states of amendments that were withdrawn before they had committed a model."""
+        known = {"", self._revision.key}
+        known.update(key_of(amendment.study) for amendment in history)
+
+        # A running script that has first trained for such an amendment can't build its untrained objects again.
+        for number in self.rounds() - {0}:
+            for path in self._paths(number):
+                if _revision_of(path) not in known:
+                    remove(path)
 
     def follow_rollback(self, amendment: AmendmentStart) -> None:
         """Return to the state from before an amendment, once for each rollback. An empty file records that."""

@@ -32,9 +32,10 @@ class Revision(Struct, frozen=True, kw_only=True):
 
         study = msgspec.convert(settings, Study)
         assert study.amends, "the settings have that key"  # noqa: S101 - otherwise a bug
-        previous = "" if study.amends.previous == study.amends.first else _key(study.amends.previous)
-        return cls(key=_key(study.digest), previous=previous, reset=study.amends.reset)
+        previous = "" if study.amends.previous == study.amends.first else key_of(study.amends.previous)
+        return cls(key=key_of(study.digest), previous=previous, reset=study.amends.reset)
 
 
-def _key(digest: Digest) -> str:
+def key_of(digest: Digest) -> str:
+    """Return the ``Revision.key`` of an amendment."""
     return digest.removeprefix("sha256:")[:_KEY_LENGTH]

@@ -15,6 +15,10 @@ def amendments(run):
     return order.amendments or ()
 
 
+def start(run, index, **fields):
+    return AmendmentStart(run.state.revisions[index].study.digest, **fields)
+
+
 def amend(run, task):
     amended = run.amend(task=task)
     assert not run.submit("a", SetAmendment("s", amended.digest, "apply"))
@@ -33,26 +37,26 @@ def run():
 
 
 def test_rollback_to_the_base_stays_in_later_orders(run):
-    assert amendments(run) == (AmendmentStart(after=2),)
+    assert amendments(run) == (start(run, 1, after=2),)
     run.roll_back(3)
-    assert amendments(run) == (AmendmentStart(after=2, rollback=6, discarded_rounds=2),)
+    assert amendments(run) == (start(run, 1, after=2, rollback=6, discarded_rounds=2),)
 
     assert not run.submit("a", SetAmendment("s", run.state.digest, "withdraw"))
     run.train(None, None)
-    assert amendments(run) == (AmendmentStart(after=2, rollback=6, discarded_rounds=2),)
+    assert amendments(run) == (start(run, 1, after=2, rollback=6, discarded_rounds=2),)
 
 
 def test_rollback_to_such_a_rollback_discards_the_rounds_since(run):
     run.roll_back(3)
     run.train(None)
     run.roll_back(6)
-    assert amendments(run) == (AmendmentStart(after=2, rollback=8, discarded_rounds=3),)
+    assert amendments(run) == (start(run, 1, after=2, rollback=8, discarded_rounds=3),)
 
 
 @pytest.mark.parametrize("target", [2, 4])
 def test_rollback_to_another_model_discards_no_state(run, target):
     run.roll_back(target)
-    assert amendments(run) == (AmendmentStart(after=2),)
+    assert amendments(run) == (start(run, 1, after=2),)
 
 
 def test_rollback_to_a_round_that_has_changed_no_weight_discards_no_state(run):
@@ -62,26 +66,26 @@ def test_rollback_to_a_round_that_has_changed_no_weight_discards_no_state(run):
     run.state.lineage = Lineage(models)
 
     run.roll_back(4)
-    assert amendments(run) == (AmendmentStart(after=2),)
+    assert amendments(run) == (start(run, 1, after=2),)
 
 
 def test_rollback_stays_in_the_orders_of_a_later_amendment(run):
     run.roll_back(3)
     amend(run, STUDY.task)
     run.train(None)
-    undone = AmendmentStart(after=2, rollback=6, can_be_undone=False, discarded_rounds=2)
-    assert amendments(run) == (undone, AmendmentStart(after=4))
+    undone = start(run, 1, after=2, rollback=6, can_be_undone=False, discarded_rounds=2)
+    assert amendments(run) == (undone, start(run, 2, after=4))
 
     run.roll_back(3)
-    assert amendments(run) == (undone, AmendmentStart(after=4, rollback=8, discarded_rounds=1))
+    assert amendments(run) == (undone, start(run, 2, after=4, rollback=8, discarded_rounds=1))
 
 
-def test_previous_amendment_is_named_until_the_next_one_has_committed_a_model(run):
+def test_previous_amendment_can_be_undone_until_the_next_one_has_committed_a_model(run):
     amended = amend(run, STUDY.task)
-    assert amendments(run) == (AmendmentStart(after=2), AmendmentStart(after=4))
+    assert amendments(run) == (start(run, 1, after=2), start(run, 2, after=4))
     assert not run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
-    assert amendments(run) == (AmendmentStart(after=2),)
+    assert amendments(run) == (start(run, 1, after=2),)
 
     amend(run, STUDY.task)
     run.train(None)
-    assert amendments(run) == (AmendmentStart(after=4),)
+    assert amendments(run) == (start(run, 1, after=2, can_be_undone=False), start(run, 2, after=4))

@@ -127,7 +127,14 @@ class AmendedStudy(OneSiteStudy):
         current = self.study
         amends = Amends(current.revision + 1, self.first.digest, current.digest, reset)
         self.study = replace(current, amends=amends, rounds=Rounds(last=last or current.rounds.last))
-        self.amendments = (*self.amendments, AmendmentStart(after=max(self.models, default=0)))
+        self.amendments = (*self.amendments, AmendmentStart(self.study.digest, after=max(self.models, default=0)))
+
+    def withdraw_uncommitted(self):
+        """Return to the first revision, as if the amendment's rounds had not closed."""
+        (amendment,) = self.amendments
+        self.models = {number: model for number, model in self.models.items() if number <= amendment.after}
+        self.amendments = ()
+        self.study = self.first
 
     def roll_back(self):
         """Restore the model from which the latest amendment began."""

@@ -245,14 +245,28 @@ def test_other_scheduler_begins_at_the_position_of_the_study(study, before, afte
     assert train(study, 3, schedule=after).rates == {2: expected[2]}
 
 
-def test_withdrawal_before_a_committed_round_loses_nothing(tmp_path, study):
-    expected = uninterrupted(tmp_path)
+@pytest.mark.parametrize("rounds", [[3, 4], [4], []], ids=["repeated", "missed", "evaluation"])
+def test_withdrawal_before_a_committed_round_loses_nothing(tmp_path, study, rounds):
+    expected = expect_without_amendment(tmp_path, [1, 2, *rounds])
     train(study, 1, 2)
     study.amend(reset=("SGD", "local"))
     train(study, 3, kind=SGD, lr=0.001, keep="o", schedule="none")
 
-    study.study = study.first
-    assert_same(train(study, 3, 4), expected)
+    study.withdraw_uncommitted()
+    run = train(study, *rounds)
+    assert_same(run, expected)
+    assert count_steps(run) == count_steps(expected)
+
+
+def test_site_that_has_missed_an_amendment_keeps_the_state_of_an_earlier_one(study):
+    train(study, 1)
+    study.amend()
+    train(study, 2)
+    study.amend()
+    study.models[3] = study.models[2]
+    study.amend()
+
+    assert train(study, 4).variables["count"] == 3
 
 
 def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
@@ -408,9 +422,7 @@ def test_personal_epochs_ignore_the_round_of_a_withdrawn_extension(tmp_path, mon
         study.amend(last=4)
         train(study, 3, epochs=5, **settings)
 
-    del study.models[3]
-    study.amendments = ()
-    study.study = study.first
+    study.withdraw_uncommitted()
     with study.finished():
         run = script(study, epochs=3, **settings)
     assert run.variables["count"] == 3, "two rounds and one personal epoch"
@@ -429,9 +441,11 @@ def test_first_round_of_an_amendment_keeps_its_state_although_the_model_is_uncha
 
 
 def test_yielded_script_learns_of_a_rollback_before_the_studys_end(tmp_path, monkeypatch):
-    earlier = WorkOrder("train", 1, None, Study("s"), amendments=(AmendmentStart(after=2),))
+    amendment = AmendmentStart(Study("s").digest, after=2)
+    earlier = WorkOrder("train", 1, None, Study("s"), amendments=(amendment,))
     write_checksummed(yielding.yielded_path(tmp_path, "s"), yielding.YIELDED_MAGIC, msgspec.json.encode(earlier))
-    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, amendments=(AmendmentStart(2, 4),))
+    undone = replace(amendment, rollback=4)
+    final = FinalModel("sha256:" + "0" * 64, started_at=1.5, trained_rounds=4, amendments=(undone,))
     info = SiteInfo(name="a", studies={"s": "finished"}, final_models={"s": final})
     monkeypatch.setattr(yielding, "wait_for_studies", lambda _: info)
 
@@ -475,9 +489,7 @@ def test_trial_ignores_the_round_of_a_withdrawn_amendment(study):
     study.amend(reset=("SGD",))
     train(study, 3, kind=SGD)
 
-    del study.models[3]
-    study.amendments = ()
-    study.study = study.first
+    study.withdraw_uncommitted()
     study.amend()
     assert try_amendment(study, kind=SGD).kind == STATE_MISFIT
 
