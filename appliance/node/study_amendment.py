@@ -10,6 +10,7 @@ from appliance.common.ids import Digest
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.amendments import find_settings_error
 from appliance.federation.studies.state import StudyState
+from appliance.node.handlers.amendment_rollbacks import find_amendment_starts
 from appliance.node.handlers.operator_requests import RequestHandler
 from appliance.node.study_start import StudyStarter
 from appliance.protocol.amendment_rules import changes_code
@@ -71,7 +72,9 @@ class StudyAmender(Handler):
             raise OperatorError(f"this node has not received the latest model of {amended.name}", remedy="try again")
         self._starter.pin(head, pins)
 
-        tried = await self._starter.create_initial_model(amended, base=head, source=head, sums=current.sums)
+        tried = await self._starter.create_initial_model(
+            amended, base=head, source=head, sums=current.sums, amendments=find_amendment_starts(state)
+        )
         self._starter.pin(tried.digest, pins)
         if difference := await asyncio.to_thread(self._compare, head, tried.digest):
             raise OperatorError(f"the amended code does not fit the study's model: {difference}", remedy=_NEW_STUDY)

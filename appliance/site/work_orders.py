@@ -84,6 +84,7 @@ class AmendmentStart(Struct, frozen=True):
     Attributes:
         study: the digest of the amended settings.
         after: the last training round before the amendment.
+        until: the last training round that the study has committed with it; None while it is in effect.
         rollback: the latest version that has restored the model from which the amendment began; 0 if none has.
         can_be_undone: whether a further rollback to that model would restore the kept state.
         discarded_rounds: the number of training rounds between ``after`` and ``rollback``.
@@ -91,6 +92,7 @@ class AmendmentStart(Struct, frozen=True):
 
     study: Digest
     after: int
+    until: int | None = None
     rollback: Version = 0
     can_be_undone: bool = True
     discarded_rounds: int = 0

@@ -1,7 +1,7 @@
 """The rollbacks that have undone a study's amendments, after which scripts restore their kept state."""
 
 from collections.abc import Iterable
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 
 from appliance.common.ids import Version
 from appliance.federation.studies.revisions import Revision
@@ -18,6 +18,10 @@ def find_amendment_starts(state: StudyState) -> tuple[AmendmentStart, ...]:
     undoable_count = 1 if amendments.undo is None else 2
     first_undoable = len(revisions) - undoable_count
 
+    # A withdrawal may have returned to an amendment, and then its last period counts.
+    last_rounds = {each.study.digest: later.trained_rounds for each, later in pairwise(amendments.revisions)}
+    last_rounds.pop(state.digest, None)
+
     starts = []
     for index, (revision, following) in enumerate(zip_longest(revisions, revisions[1:])):
         models = [model for model in state.lineage.models if model.version > revision.base_version]
@@ -28,6 +32,7 @@ def find_amendment_starts(state: StudyState) -> tuple[AmendmentStart, ...]:
         start = AmendmentStart(
             study=revision.study.digest,
             after=revision.trained_rounds,
+            until=last_rounds.get(revision.study.digest),
             rollback=rollback,
             can_be_undone=index >= first_undoable,
             discarded_rounds=_count_discarded_rounds(state, revision, rollback),

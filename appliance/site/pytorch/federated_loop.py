@@ -182,12 +182,10 @@ class FederatedLoop:
             for earlier in membership.find_state_directories(self._ranks):  # of a deleted study with the same file
                 shutil.rmtree(earlier, ignore_errors=True)
 
-        store = KeptStateStore(directory, self._kept, round_.revision)
-        store.remove_withdrawn(round_.amendments)
+        store = KeptStateStore(directory, self._kept, round_.revision, round_.amendments)
         # An evaluation must not create the directory, or the first training would skip the removal above.
         if round_.trains or directory.exists():
-            for amendment in round_.amendments:
-                store.follow_rollback(amendment)
+            store.follow_rollbacks()
         return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:
@@ -232,9 +230,9 @@ class FederatedLoop:
 
     def _try_kept_state(self, membership: Membership, round_: Round) -> None:
         directories = membership.find_state_directories(self._ranks)
-        store = KeptStateStore(directories[-1] if directories else membership.checkpoints, self._kept, round_.revision)
-        # Prefer the revision in effect, because a withdrawn amendment may have saved a later round.
-        saved = self._ranks.intersect(store.previous_rounds()) or self._ranks.intersect(store.rounds())
+        directory = directories[-1] if directories else membership.checkpoints
+        store = KeptStateStore(directory, self._kept, round_.revision, round_.amendments)
+        saved = self._ranks.intersect(store.rounds())
         latest = max(saved, default=0)
         if latest:
             self._load_state(store, latest, round_)
@@ -409,8 +407,7 @@ class FederatedLoop:
         if saved and max(saved) != self._state_round:
             self._load_state(store, max(saved), round_)
         if not saved:
-            self._schedule.check(round_, self._notices)
-            self._initialize_model_copies(range(len(self._model_copies)))
+            self._begin_untrained(round_)
             self._report_lost_state(round_)
         self._built.previous = round_.revision.previous
         self._has_trained_state = max(saved, default=0) > 0
@@ -423,7 +420,7 @@ class FederatedLoop:
         self._schedule.continue_after(round_, latest, is_amended=False)
         if not store.is_own(latest):
             store.save(latest)
-        store.remove_except(latest, round_.amendments)
+        store.remove_except(latest)
         store.remove_personal()  # of an end that an amendment has moved
         self._catch_up(round_, latest)
 
@@ -431,6 +428,9 @@ class FederatedLoop:
         """Load the state after a round, which another revision may have saved."""
         if self._ranks.all(store.is_own(saved_round)):
             store.restore(saved_round)
+            return
+        if not saved_round and self._has_new_workspaces:  # this revision's code has built the untrained objects anew
+            self._begin_untrained(round_)
             return
 
         key, states = store.read_other(saved_round)
@@ -446,6 +446,10 @@ class FederatedLoop:
         self._schedule.continue_after(round_, saved_round, is_amended=True)
         if round_.trains:
             self._schedule.check(round_, self._notices)
+
+    def _begin_untrained(self, round_: Round) -> None:
+        self._schedule.check(round_, self._notices)
+        self._initialize_model_copies(range(len(self._model_copies)))
 
     def _report_lost_state(self, round_: Round) -> None:
         may_have_trained = self._work is not None and self._work.order["has_trained"]

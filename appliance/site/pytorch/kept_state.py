@@ -3,7 +3,7 @@
 import contextlib
 import random
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -191,10 +191,17 @@ class KeptStateStore:
     So does the amendment's copy of it, because a running script can't build its reset and added objects again.
     """
 
-    def __init__(self, directory: Path, objects: KeptObjects, revision: Revision | None = None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        objects: KeptObjects,
+        revision: Revision | None = None,
+        amendments: Sequence[AmendmentStart] = (),
+    ) -> None:
         self.directory = directory
         self._objects = objects
         self._revision = revision or Revision()
+        self._amendments = amendments
 
     @property
     def personal_directory(self) -> Path:
@@ -202,12 +209,11 @@ class KeptStateStore:
         return self.directory / f"{PERSONAL_STATE_PREFIX}{self._revision.key}"
 
     def rounds(self) -> set[int]:
-        return saved_rounds(self.directory)
-
-    def previous_rounds(self) -> set[int]:
-        """Return the rounds whose states the previous revision has saved."""
-        paths = [path for number in self.rounds() for path in self._paths(number)]
-        return {_round_of(path) for path in paths if _revision_of(path) == self._revision.previous}
+        """Return the saved rounds, without those that a withdrawal or a rollback has discarded."""
+        rounds = {_round_of(path) for path in _find_states(self.directory) if not self._is_abandoned(path)}
+        for amendment in self._find_new_rollbacks():
+            rounds = {number for number in rounds if number <= amendment.after}
+        return rounds
 
     def save(self, round_: int) -> None:
         prepare_directory(self.directory)
@@ -235,43 +241,28 @@ class KeptStateStore:
                 f"{path} does not fit the objects of keep ({error})", remedy="remove its directory"
             ) from error
 
-    def remove_withdrawn(self, history: Iterable[AmendmentStart]) -> None:
-        """Remove the trained states of amendments that were withdrawn before they had committed a model."""
-        known = {"", self._revision.key}
-        known.update(key_of(amendment.study) for amendment in history)
-
-        # A running script that has first trained for such an amendment can't build its untrained objects again.
-        for number in self.rounds() - {0}:
-            for path in self._paths(number):
-                if _revision_of(path) not in known:
-                    remove(path)
-
-    def follow_rollback(self, amendment: AmendmentStart) -> None:
+    def follow_rollbacks(self) -> None:
         """Return to the state from before an amendment, once for each rollback. An empty file records that."""
-        records = find_own_files(self.directory, f"{_ROLLBACK_PREFIX}[0-9]+")
-        followed = max((int(path.name.removeprefix(_ROLLBACK_PREFIX)) for path in records), default=0)
-        if amendment.rollback <= followed:
-            return
-
-        for number in self.rounds():
-            if number > amendment.after:
-                self.remove(number)
-        prepare_directory(self.directory)
-        write_atomically(self.directory / f"{_ROLLBACK_PREFIX}{amendment.rollback}", b"")
+        for amendment in self._find_new_rollbacks():
+            for number in saved_rounds(self.directory):
+                if number > amendment.after:
+                    self.remove(number)
+            prepare_directory(self.directory)
+            write_atomically(self.directory / f"{_ROLLBACK_PREFIX}{amendment.rollback}", b"")
 
     def remove(self, round_: int) -> None:
         for path in self._paths(round_):
             remove(path)
 
-    def remove_except(self, round_: int, amendments: Iterable[AmendmentStart] = ()) -> None:
+    def remove_except(self, round_: int) -> None:
         """Remove the states of all other rounds, apart from those that a rollback of an amendment would need."""
         earlier = [number for number in self.rounds() if number <= round_]
         bases = set()
-        for amendment in amendments:
+        for amendment in self._amendments:
             if amendment.can_be_undone:
                 bases.add(max((number for number in earlier if number <= amendment.after), default=round_))
 
-        for other in self.rounds() - bases - {round_}:
+        for other in saved_rounds(self.directory) - bases - {round_}:
             self.remove(other)
 
     def remove_personal(self) -> None:
@@ -282,6 +273,21 @@ class KeptStateStore:
         shutil.rmtree(self.directory, ignore_errors=True)
         with contextlib.suppress(OSError):  # it has the directories of other processes
             self.directory.parent.rmdir()
+
+    def _is_abandoned(self, path: Path) -> bool:
+        """Return whether another amendment has trained a state's round, and has ended without committing it."""
+        key = _revision_of(path)
+        if key in ("", self._revision.key):
+            return False
+
+        last_rounds = {key_of(amendment.study): amendment.until for amendment in self._amendments}
+        last_round = last_rounds.get(key, 0)  # the history omits an amendment that has committed nothing
+        return last_round is not None and _round_of(path) > last_round
+
+    def _find_new_rollbacks(self) -> list[AmendmentStart]:
+        records = find_own_files(self.directory, f"{_ROLLBACK_PREFIX}[0-9]+")
+        followed = max((int(path.name.removeprefix(_ROLLBACK_PREFIX)) for path in records), default=0)
+        return [amendment for amendment in self._amendments if amendment.rollback > followed]
 
     def _path(self, round_: int) -> Path:
         suffix = f"-{self._revision.key}" if self._revision.key else ""
@@ -309,9 +315,12 @@ def _read_states(path: Path, decode: Callable[[memoryview], list[Any]]) -> list[
     return states
 
 
+def _find_states(directory: Path) -> list[Path]:
+    return find_own_files(directory, f"{_FILE_PREFIX}[0-9]+{_REVISION_PATTERN}")
+
+
 def saved_rounds(directory: Path) -> set[int]:
-    paths = find_own_files(directory, f"{_FILE_PREFIX}[0-9]+{_REVISION_PATTERN}")
-    return {_round_of(path) for path in paths}
+    return {_round_of(path) for path in _find_states(directory)}
 
 
 @contextlib.contextmanager

@@ -43,7 +43,7 @@ def test_rollback_to_the_base_stays_in_later_orders(run):
 
     assert not run.submit("a", SetAmendment("s", run.state.digest, "withdraw"))
     run.train(None, None)
-    assert amendments(run) == (start(run, 1, after=2, rollback=6, discarded_rounds=2),)
+    assert amendments(run) == (start(run, 1, after=2, until=4, rollback=6, discarded_rounds=2),)
 
 
 def test_rollback_to_such_a_rollback_discards_the_rounds_since(run):
@@ -73,7 +73,7 @@ def test_rollback_stays_in_the_orders_of_a_later_amendment(run):
     run.roll_back(3)
     amend(run, STUDY.task)
     run.train(None)
-    undone = start(run, 1, after=2, rollback=6, can_be_undone=False, discarded_rounds=2)
+    undone = start(run, 1, after=2, until=4, rollback=6, can_be_undone=False, discarded_rounds=2)
     assert amendments(run) == (undone, start(run, 2, after=4))
 
     run.roll_back(3)
@@ -82,10 +82,21 @@ def test_rollback_stays_in_the_orders_of_a_later_amendment(run):
 
 def test_previous_amendment_can_be_undone_until_the_next_one_has_committed_a_model(run):
     amended = amend(run, STUDY.task)
-    assert amendments(run) == (start(run, 1, after=2), start(run, 2, after=4))
+    assert amendments(run) == (start(run, 1, after=2, until=4), start(run, 2, after=4))
     assert not run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
     assert amendments(run) == (start(run, 1, after=2),)
 
     amend(run, STUDY.task)
     run.train(None)
-    assert amendments(run) == (start(run, 1, after=2, can_be_undone=False), start(run, 2, after=4))
+    assert amendments(run) == (start(run, 1, after=2, until=4, can_be_undone=False), start(run, 2, after=4))
+
+
+def test_amendment_to_which_the_study_has_returned_ends_with_its_second_period(run):
+    amended = amend(run, STUDY.task)
+    run.train(None)
+    assert not run.submit("a", SetAmendment("s", amended.digest, "withdraw"))
+    run.train(None)
+    assert [each.until for each in amendments(run)] == [None, 5]
+
+    amend(run, STUDY.task)
+    assert [each.until for each in amendments(run)] == [6, 5, None]

@@ -129,11 +129,11 @@ class AmendedStudy(OneSiteStudy):
         self.study = replace(current, amends=amends, rounds=Rounds(last=last or current.rounds.last))
         self.amendments = (*self.amendments, AmendmentStart(self.study.digest, after=max(self.models, default=0)))
 
-    def withdraw_uncommitted(self):
+    def withdraw_uncommitted(self, *, stays_in_history=False):
         """Return to the first revision, as if the amendment's rounds had not closed."""
         (amendment,) = self.amendments
         self.models = {number: model for number, model in self.models.items() if number <= amendment.after}
-        self.amendments = ()
+        self.amendments = (replace(amendment, until=amendment.after),) if stays_in_history else ()
         self.study = self.first
 
     def roll_back(self):

@@ -20,7 +20,7 @@ from appliance.site.pytorch.personal_loop import PersonalLoop
 from appliance.site.work_orders import AmendmentStart, FinalModel, SiteInfo, WorkOrder
 from appliance.system.checksummed import write_checksummed
 from p2pfl_node import federate
-from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy
+from tests.unit.site.one_site_study import AmendedStudy, OneSiteStudy, stepping
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("script_directory")]
 
@@ -245,14 +245,14 @@ def test_other_scheduler_begins_at_the_position_of_the_study(study, before, afte
     assert train(study, 3, schedule=after).rates == {2: expected[2]}
 
 
-@pytest.mark.parametrize("rounds", [[3, 4], [4], []], ids=["repeated", "missed", "evaluation"])
-def test_withdrawal_before_a_committed_round_loses_nothing(tmp_path, study, rounds):
+@pytest.mark.parametrize(("rounds", "stays_in_history"), [([3, 4], False), ([4], False), ([], False), ([], True)])
+def test_withdrawal_before_a_committed_round_loses_nothing(tmp_path, study, rounds, stays_in_history):
     expected = expect_without_amendment(tmp_path, [1, 2, *rounds])
     train(study, 1, 2)
     study.amend(reset=("SGD", "local"))
     train(study, 3, kind=SGD, lr=0.001, keep="o", schedule="none")
 
-    study.withdraw_uncommitted()
+    study.withdraw_uncommitted(stays_in_history=stays_in_history)
     run = train(study, *rounds)
     assert_same(run, expected)
     assert count_steps(run) == count_steps(expected)
@@ -262,11 +262,26 @@ def test_site_that_has_missed_an_amendment_keeps_the_state_of_an_earlier_one(stu
     train(study, 1)
     study.amend()
     train(study, 2)
+    study.amendments = (replace(study.amendments[0], until=2),)
     study.amend()
     study.models[3] = study.models[2]
     study.amend()
 
     assert train(study, 4).variables["count"] == 3
+
+
+def test_site_without_a_committed_round_begins_with_the_local_layers_of_the_corrected_script(study):
+    def first_bias(initial):
+        model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+        nn.init.constant_(model[1].bias, initial)
+        with study.training(1):
+            loop = federate(model, None, train_samples=20, epochs=4, local=["1.bias"], **study.arguments)
+            return [model[1].bias.item() for _ in stepping(model, loop)]
+
+    assert first_bias(50.0) == [50.0]
+    del study.models[1]
+    study.amend()
+    assert first_bias(0.5) == [0.5]
 
 
 def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
@@ -492,6 +507,19 @@ def test_trial_ignores_the_round_of_a_withdrawn_amendment(study):
     study.withdraw_uncommitted()
     study.amend()
     assert try_amendment(study, kind=SGD).kind == STATE_MISFIT
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_trial_after_a_withdrawal_has_the_state_with_which_the_study_continues(study, is_rolled_back):
+    train(study, 1, 2)
+    study.amend(reset=("SGD",))
+    train(study, 3, kind=SGD)
+    if is_rolled_back:
+        study.roll_back()
+
+    study.study = study.first
+    study.amend(last=5)
+    assert bool(try_amendment(study, kind=SGD)) == is_rolled_back
 
 
 def test_reset_applies_once(study):
