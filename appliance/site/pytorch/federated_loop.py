@@ -429,7 +429,10 @@ class FederatedLoop:
         if self._ranks.all(store.is_own(saved_round)):
             store.restore(saved_round)
             return
-        if not saved_round and self._has_new_workspaces:  # this revision's code has built the untrained objects anew
+
+        # A bundled script restarts for each revision, whose code may build the untrained objects differently.
+        are_objects_untrained = not self._has_trained and not self._has_trained_state
+        if not saved_round and self._has_new_workspaces and are_objects_untrained:
             self._begin_untrained(round_)
             return
 

@@ -275,13 +275,19 @@ class KeptStateStore:
             self.directory.parent.rmdir()
 
     def _is_abandoned(self, path: Path) -> bool:
-        """Return whether another amendment has trained a state's round, and has ended without committing it."""
+        """Return whether another revision has trained a state's round, and has ended without committing it."""
         key = _revision_of(path)
-        if key in ("", self._revision.key):
+        if key == self._revision.key:
             return False
 
-        last_rounds = {key_of(amendment.study): amendment.until for amendment in self._amendments}
-        last_round = last_rounds.get(key, 0)  # the history omits an amendment that has committed nothing
+        amendments = {key_of(amendment.study): amendment for amendment in self._amendments}
+        last_round = None
+        if key in amendments:
+            last_round = amendments[key].until
+        elif key:  # the history omits an amendment that has committed nothing
+            last_round = 0
+        elif self._revision.key in amendments:  # the first revision had ended when this one began
+            last_round = amendments[self._revision.key].after
         return last_round is not None and _round_of(path) > last_round
 
     def _find_new_rollbacks(self) -> list[AmendmentStart]:

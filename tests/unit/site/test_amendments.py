@@ -284,6 +284,15 @@ def test_site_without_a_committed_round_begins_with_the_local_layers_of_the_corr
     assert first_bias(0.5) == [0.5]
 
 
+def test_site_that_misses_the_repeat_of_the_first_revisions_round_does_not_continue_from_it(study):
+    train(study, 1, 2, lr=9.0)
+    del study.models[2]
+    study.amend()
+    study.models[2] = study.models[1]
+
+    assert train(study, 3).variables["count"] == 2
+
+
 def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
     expected = script().rates
     train(study, 1, 2)
@@ -387,17 +396,32 @@ def test_amendment_that_has_committed_nothing_leaves_the_previous_one_its_rollba
     assert count_steps(run) == count_steps(expected)
 
 
-def test_running_script_returns_to_the_objects_that_its_amendment_has_reset(study, monkeypatch, notices):
+def roll_back_before(study, monkeypatch, number):
     ask = study._ask
 
-    def roll_back_before_round_5(kind, round_, base):
-        if round_ == 5:
+    def roll_back_and_ask(kind, round_, base):
+        if round_ == number:
             study.roll_back()
         return ask(kind, round_, base)
 
+    monkeypatch.setattr(study, "_ask", roll_back_and_ask)
+
+
+def test_running_script_returns_to_untrained_objects_that_only_the_amendment_has_saved(study, monkeypatch):
+    train(study)
+    study.amend()
+    train(study, 1, lr=9.0)
+
+    study.study = study.first
+    roll_back_before(study, monkeypatch, 3)
+    run = train(study, 2, 3)
+    assert count_steps(run) == run.variables["count"] == 1
+
+
+def test_running_script_returns_to_the_objects_that_its_amendment_has_reset(study, monkeypatch, notices):
     train(study, 1, 2, epochs=6)
     study.amend(last=6, reset=("Adam", "dict"))
-    monkeypatch.setattr(study, "_ask", roll_back_before_round_5)
+    roll_back_before(study, monkeypatch, 5)
     run = train(study, 3, 4, 5, epochs=6)
 
     assert count_steps(run) == run.variables["count"] == 1
