@@ -186,6 +186,11 @@ class FederatedLoop:
         # An evaluation must not create the directory, or the first training would skip the removal above.
         if round_.trains or directory.exists():
             store.follow_rollbacks()
+
+        # A bundled script restarts for each revision, whose code may build the untrained objects differently.
+        has_untrained_state = membership.is_bundled and 0 in self._ranks.intersect(store.rounds())
+        if has_untrained_state and not self._ranks.all(store.is_own(0)):
+            store.save(0)
         return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:
@@ -428,12 +433,8 @@ class FederatedLoop:
         """Load the state after a round, which another revision may have saved."""
         if self._ranks.all(store.is_own(saved_round)):
             store.restore(saved_round)
-            return
-
-        # A bundled script restarts for each revision, whose code may build the untrained objects differently.
-        are_objects_untrained = not self._has_trained and not self._has_trained_state
-        if not saved_round and self._has_new_workspaces and are_objects_untrained:
-            self._begin_untrained(round_)
+            if not saved_round:
+                self._begin_untrained(round_)
             return
 
         key, states = store.read_other(saved_round)

@@ -410,7 +410,7 @@ def roll_back_before(study, monkeypatch, number):
 def test_running_script_returns_to_untrained_objects_that_only_the_amendment_has_saved(study, monkeypatch):
     train(study)
     study.amend()
-    train(study, 1, lr=9.0)
+    train(study, 1, kind=SGD)
 
     study.study = study.first
     roll_back_before(study, monkeypatch, 3)
