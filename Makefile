@@ -272,9 +272,10 @@ $(PYTHONS)/trainers-%/.ready: pyproject.toml .ci/requirements.py | $(READY)
 
 test-trainers: test-trainers-lowest test-trainers-newest
 
+# pytest would find the plugin of the huggingface_hub in .venv, which an older release hides.
 test-trainers-lowest test-trainers-newest: test-%: $(PYTHONS)/%/.ready
 	$(<D)/bin/python -m pip list | grep -iE '^(accelerate|datasets|lightning|peft|pytorch.lightning|torch|transformers) '
-	$(<D)/bin/python -m pytest --junitxml build/reports/$*.xml $(TWO_WORKERS) $(TRAINER_TESTS)
+	$(<D)/bin/python -m pytest --junitxml build/reports/$*.xml $(TWO_WORKERS) -p no:huggingface_hub $(TRAINER_TESTS)
 
 test-dependencies: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready check-wheels test-trainers
 	$(BIN)/python .ci/check_install.py
