@@ -44,7 +44,9 @@ def trainer_requirements(pyproject: dict[str, Any], *, is_lowest: bool) -> list[
     torch = f"torch=={version('torch')}"
     if not is_lowest:
         return [*libraries, torch]
-    return [*map(lower_bound, libraries), torch, "datasets"]  # it would hold back the newest transformers
+
+    # datasets would hold back the newest transformers. Lightning 2.1 imports an older setuptools' pkg_resources.
+    return [*map(lower_bound, libraries), torch, "datasets", "setuptools<81"]
 
 
 def main() -> None:
