@@ -186,11 +186,6 @@ class FederatedLoop:
         # An evaluation must not create the directory, or the first training would skip the removal above.
         if round_.trains or directory.exists():
             store.follow_rollbacks()
-
-        # A bundled script restarts for each revision, whose code may build the untrained objects differently.
-        has_untrained_state = membership.is_bundled and 0 in self._ranks.intersect(store.rounds())
-        if has_untrained_state and not self._ranks.all(store.is_own(0)):
-            store.save(0)
         return store
 
     def _run_round(self, store: KeptStateStore, round_: Round, *, yields_each_step: bool) -> Generator[int, None, bool]:
@@ -409,6 +404,11 @@ class FederatedLoop:
         if round_.trains:
             saved = {number for number in saved if number < round_.number}
 
+        # A bundled script restarts for each revision, whose code may build the untrained objects differently.
+        if self._has_new_workspaces and 0 in saved and not self._ranks.all(store.is_own(0)):
+            self._begin_untrained(round_)
+            store.save(0)
+
         if saved and max(saved) != self._state_round:
             self._load_state(store, max(saved), round_)
         if not saved:
@@ -433,8 +433,6 @@ class FederatedLoop:
         """Load the state after a round, which another revision may have saved."""
         if self._ranks.all(store.is_own(saved_round)):
             store.restore(saved_round)
-            if not saved_round:
-                self._begin_untrained(round_)
             return
 
         key, states = store.read_other(saved_round)

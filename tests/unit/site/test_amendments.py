@@ -293,6 +293,15 @@ def test_site_that_misses_the_repeat_of_the_first_revisions_round_does_not_conti
     assert train(study, 3).variables["count"] == 2
 
 
+def test_reference_model_stays_the_initial_one_at_a_site_whose_first_round_was_cut_off(tmp_path, study):
+    expected = train(study, 1, keep="oa", schedule="none").average
+    (state,) = tmp_path.glob("checkpoint/**/round-1")
+    state.unlink()
+
+    run = train(study, 2, keep="oa", schedule="none")
+    torch.testing.assert_close(run.average.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
 def test_withdrawal_after_a_round_returns_to_the_earlier_rate(study, notices):
     expected = script().rates
     train(study, 1, 2)
