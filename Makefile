@@ -44,6 +44,7 @@ PYTHONS := .pythons
 # What can differ with the versions of Python and of the libraries: asyncio, TLS, cryptography, serialization, NumPy's
 # arithmetic, the file readers and system calls. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python. Those of scores need scikit-learn.
+# Those of sums need pandas.
 WITHOUT_TORCH := --ignore-glob '*_page.py' --ignore tests/unit/site/test_scores.py --ignore tests/unit/site/test_federated_sum.py \
 	tests/end_to_end/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \

@@ -326,7 +326,7 @@ BLOCKS: Mapping[str, str] = {
 | next model committed | {failover[model_s]:.2f} | {failover[worst model_s]:.2f} | |
 """,
     "trial_failover": (
-        "With those settings and a small model, the next model follows {trial_failover[current model_s]:.1f} s after "
+        "In the trial study, with a small model, the next model follows {trial_failover[current model_s]:.1f} s after "
         "the kill."
     ),
     "virtual_studies": _table(

@@ -1,13 +1,18 @@
 """A work order names the rollback that has undone an amendment, also long after it."""
 
+from unittest.mock import MagicMock
+
 import pytest
 from msgspec.structs import replace
 
+from appliance.common.errors import OperatorError
 from appliance.federation.studies.lineage import Lineage
 from appliance.node.handlers.round_orders import build_work_order
+from appliance.node.study_amendment import StudyAmender
+from appliance.node.study_start import StudyStarter
 from appliance.protocol.operator_requests import SetAmendment
 from appliance.site.work_orders import AmendmentStart
-from tests.unit.federation.studies.amended_run import NEW_CODE, STUDY, Run
+from tests.unit.federation.studies.amended_run import NEW_CODE, STUDY, Run, following
 
 
 def amendments(run):
@@ -100,3 +105,21 @@ def test_amendment_to_which_the_study_has_returned_ends_with_its_second_period(r
 
     amend(run, STUDY.task)
     assert [each.until for each in amendments(run)] == [6, 5, None]
+
+
+async def test_trial_of_a_further_amendment_has_the_history_of_a_rounds_order(run):
+    """Without it, the script would take the state of the current amendment for that of a withdrawn one."""
+    context = MagicMock()
+    context.core.studies = run.studies
+    context.core.node = "a"
+    context.core.stored = {run.state.lineage.head.digest}
+    jobs = MagicMock()
+    jobs.assign.side_effect = OperatorError("the test has no trainer")
+    starter = StudyStarter(context, MagicMock(), MagicMock(), jobs=jobs, thread=MagicMock())
+
+    amended = following(run.state.study, 3, task=STUDY.task)
+    with pytest.raises(OperatorError):
+        await StudyAmender(context, starter, MagicMock())._try_code(run.state, amended, pins=[])
+
+    (order,) = jobs.assign.call_args.args
+    assert order.amendments == (start(run, 1, after=2),)
